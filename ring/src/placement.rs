@@ -26,13 +26,17 @@ pub struct Candidate<'a> {
 /// A zone with a name, or that of a single node.
 type Zone<'a> = (&'a str, Option<NodeNumber>);
 
-/// The owners that each slot should have, beginning with those that it has now (`current`). The result depends only on
+/// The owners that each slot should have, given those that it has now (`current`). The result depends only on
 /// the arguments.
 pub fn assign(candidates: &[Candidate<'_>], copies: usize, current: &[&[NodeNumber]]) -> Vec<Vec<NodeNumber>> {
     let mut plan = Plan::new(candidates, copies.min(candidates.len()), current);
     plan.take_from_full_nodes();
     plan.fill_gaps();
     plan.balance(current);
+    // The first owner coordinates the writes. New nodes take their share of that work.
+    for (slot, owners) in plan.slots.iter_mut().enumerate() {
+        owners.sort_by_key(|node| mix(!(slot as u64), *node));
+    }
     plan.slots
 }
 
@@ -78,9 +82,10 @@ impl<'a> Plan<'a> {
             return false;
         }
         let zone = |node: &NodeNumber| self.zones.get(node).copied();
-        let zones: BTreeSet<_> = owners.iter().chain([&node]).map(zone).collect();
+        let all = owners.iter().chain([&node]).enumerate();
+        let zones = all.filter(|(at, node)| owners[..*at].iter().all(|earlier| zone(earlier) != zone(node))).count();
         // The remaining owners can still bring all the zones that are missing.
-        zones.len() + self.copies > self.spread + owners.len()
+        zones + self.copies > self.spread + owners.len()
     }
 
     /// How many replicas each node should have.
