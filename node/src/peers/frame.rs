@@ -91,7 +91,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// The next frame, if all of it has arrived.
-    fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
+    pub(super) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
         let Some(mut header) = self.buffer.get(..HEADER) else {
             return Ok(None);
         };

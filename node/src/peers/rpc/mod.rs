@@ -12,8 +12,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -23,6 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
@@ -81,6 +84,8 @@ pub(crate) struct RpcClient<Q: Request> {
     kind: u8,
     heartbeat: Duration,
     queues: Arc<Mutex<Queues<Q>>>,
+    /// Runs the connections, whichever thread sends the first request.
+    runtime: Handle,
 }
 
 /// By peer, and whether it is for long requests.
@@ -120,46 +125,71 @@ pub(crate) enum RpcError {
 impl<Q: Request> RpcClient<Q> {
     /// Opens connections of this kind. A response is late when it takes longer than `heartbeat`.
     pub(crate) fn new(peers: Peers, kind: u8, heartbeat: Duration) -> Self {
-        Self { peers, kind, heartbeat, queues: Arc::default() }
+        Self { peers, kind, heartbeat, queues: Arc::default(), runtime: Handle::current() }
     }
 
     /// Sends a request, and waits up to `timeout` for the response.
     pub(crate) async fn call(&self, peer: Uuid, request: Q, timeout: Duration) -> Result<Q::Response, RpcError> {
-        let queue = {
-            let is_long = request.size_hint() > SHORT;
-            let start = || {
-                let (jobs, queue) = mpsc::channel(QUEUE);
-                tokio::spawn(run(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
-                jobs
-            };
-            self.queues.lock().entry((peer, is_long)).or_insert_with(start).clone()
+        self.send(peer, request).within(timeout).await
+    }
+
+    /// Sends a request. The response may take as long as the peer answers pings.
+    pub(crate) fn send(&self, peer: Uuid, request: Q) -> Pending<Q> {
+        let start = || {
+            let (jobs, queue) = mpsc::channel(QUEUE);
+            self.runtime.spawn(run(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
+            jobs
         };
-        ask(queue, request, timeout).await
+        let queue = self.queues.lock().entry((peer, request.size_hint() > SHORT)).or_insert_with(start).clone();
+        Pending::new(&queue, request)
     }
 
     /// Pings a peer that has just connected to this node. It may have restarted, and a connection to its former process
     /// looks open until a request fails.
     pub(crate) fn check(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
-            tokio::spawn(ask(queue.clone(), Q::ping(), PING_TIMEOUT));
+            tokio::spawn(Pending::new(queue, Q::ping()).within(PING_TIMEOUT));
         }
     }
 }
 
-/// Has a request sent, and waits up to `timeout` for the response.
-async fn ask<Q: Request>(queue: mpsc::Sender<Job<Q>>, request: Q, timeout: Duration) -> Result<Q::Response, RpcError> {
-    let (answer, answered) = oneshot::channel();
-    let job = Job::new(request, answer);
-    let claimed = job.claimed.clone();
-    queue.try_send(job).map_err(|_| RpcError::Overloaded)?;
-    match tokio::time::timeout(timeout, answered).await {
-        Ok(Ok(result)) => result,
-        Ok(Err(_)) if claimed.swap(true, Ordering::AcqRel) => Err(RpcError::Lost("the stream was given up".to_owned())),
-        Ok(Err(_)) => Err(RpcError::Unsent(ConnectError::Unreachable("the stream was given up".to_owned()))),
-        Err(_) if claimed.swap(true, Ordering::AcqRel) => {
-            Err(RpcError::Lost(format!("the peer did not answer within {timeout:?}")))
+/// A request without a response yet. If this is dropped before the request was sent, it is never sent.
+pub(crate) struct Pending<Q: Request> {
+    answered: oneshot::Receiver<Result<Q::Response, RpcError>>,
+    claimed: Arc<AtomicBool>,
+}
+
+impl<Q: Request> Pending<Q> {
+    fn new(queue: &mpsc::Sender<Job<Q>>, request: Q) -> Self {
+        let (answer, answered) = oneshot::channel();
+        let job = Job::new(request, answer);
+        let claimed = job.claimed.clone();
+        if let Err(refused) = queue.try_send(job) {
+            let _: Result<_, _> = refused.into_inner().answer.send(Err(RpcError::Overloaded));
         }
-        Err(_) => Err(RpcError::Unsent(ConnectError::Unreachable(format!("there was no connection for {timeout:?}")))),
+        Self { answered, claimed }
+    }
+
+    async fn within(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
+        let answer = tokio::time::timeout(timeout, &mut self).await;
+        answer.unwrap_or_else(|_| Err(self.withdraw(format!("the peer did not answer within {timeout:?}"))))
+    }
+
+    /// Keeps the request from being sent, unless it is too late for that.
+    fn withdraw(&self, why: String) -> RpcError {
+        match self.claimed.swap(true, Ordering::AcqRel) {
+            true => RpcError::Lost(why),
+            false => RpcError::Unsent(ConnectError::Unreachable(why)),
+        }
+    }
+}
+
+impl<Q: Request> Future for Pending<Q> {
+    type Output = Result<Q::Response, RpcError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let answer = self.answered.poll_unpin(context);
+        answer.map(|answer| answer.unwrap_or_else(|_| Err(self.withdraw("the stream was given up".to_owned()))))
     }
 }
 
@@ -320,6 +350,9 @@ where
                 Some((number, response)) => {
                     (lateness, dialling) = (Lateness::since(Instant::now()), None);
                     pass_on(unanswered, number, response);
+                    while let Some((number, response)) = reader.take()? {
+                        pass_on(unanswered, number, response);
+                    }
                 }
                 None => return Err(closed()),
             },
@@ -406,8 +439,13 @@ where
     loop {
         tokio::select! {
             request = reader.next::<Q>(), if working.len() < SERVED => {
-                let Some((number, request)) = request? else { return Ok(()) };
-                working.push(handle(request).map(move |response| (number, response)));
+                let Some(first) = request? else { return Ok(()) };
+                let mut next = Some(first);
+                // Requests that came together are answered together.
+                while let Some((number, request)) = next {
+                    working.push(handle(request).map(move |response| (number, response)));
+                    next = if working.len() < SERVED { reader.take()? } else { None };
+                }
             }
             Some((number, response)) = working.next() => {
                 buffer.clear();

@@ -212,7 +212,8 @@ async fn what_a_replaced_connection_never_answers_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_times_out_before_it_is_sent_is_never_sent() {
     let (jobs, mut queue) = mpsc::channel(1);
-    let answer = ask(jobs, Ask::Write, SILENCE).await;
+    let answer = Pending::new(&jobs, Ask::Write).within(SILENCE).await;
+    drop(jobs);
     assert!(matches!(answer, Err(RpcError::Unsent(_))), "{answer:?}");
     let (mut near, mut far) = connection();
     let ended = exchange(&mut near, Vec::new(), &mut queue, &mut Unanswered::new(), HEARTBEAT, alive).await;
