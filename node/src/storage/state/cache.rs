@@ -22,7 +22,7 @@ const OVERHEAD: u64 = 128;
 
 /// The cache.
 #[derive(Debug)]
-pub(super) struct Cache {
+pub(in crate::storage) struct Cache {
     shards: Vec<Mutex<Shard>>,
     /// Random for each process, so that a client cannot choose keys for one shard.
     hasher: RandomState,
@@ -38,9 +38,9 @@ pub(super) struct Ticket {
 
 #[derive(Debug, Default)]
 struct Shard {
-    rows: HashMap<Arc<str>, Slot>,
+    rows: HashMap<Arc<[u8]>, Slot>,
     /// Second-chance queue, oldest first. It may contain removed keys.
-    queue: VecDeque<Arc<str>>,
+    queue: VecDeque<Arc<[u8]>>,
     bytes: u64,
     /// Counts the changes by the applier.
     version: u64,
@@ -55,13 +55,26 @@ struct Slot {
 
 impl Cache {
     /// Takes at most about `limit` bytes.
-    pub(super) fn new(limit: u64) -> Self {
+    pub(in crate::storage) fn new(limit: u64) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
         Self { shards, hasher: RandomState::new(), shard_limit: limit / SHARDS as u64 }
     }
 
+    /// The row of a key. If the cache does not have it, `read` asks the engine.
+    pub(in crate::storage) fn get_or_read<E>(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, E>,
+    ) -> Result<Option<Bytes>, E> {
+        match self.get(key) {
+            Ok(row) => Ok(Some(row)),
+            Err(ticket) => Ok(read()?.inspect(|row| self.fill(ticket, key, row.clone()))),
+        }
+    }
+
     /// The row of a key, or a ticket to store it.
-    pub(super) fn get(&self, key: &str) -> Result<Bytes, Ticket> {
+    pub(super) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, Ticket> {
+        let key = key.as_ref();
         let at = self.shard_of(key);
         let mut shard = self.shards[at].lock();
         match shard.rows.get_mut(key) {
@@ -74,15 +87,16 @@ impl Cache {
     }
 
     /// Stores a row that was read from the engine after the ticket was issued.
-    pub(super) fn fill(&self, ticket: Ticket, key: &str, row: Bytes) {
+    fn fill(&self, ticket: Ticket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
-            shard.put(key, row, self.shard_limit);
+            shard.put(key.as_ref(), row, self.shard_limit);
         }
     }
 
     /// A key was set (`None`: removed) in the engine.
-    pub(super) fn change(&self, key: &str, row: Option<Bytes>) {
+    pub(in crate::storage) fn change(&self, key: impl AsRef<[u8]>, row: Option<Bytes>) {
+        let key = key.as_ref();
         let mut shard = self.shards[self.shard_of(key)].lock();
         shard.version += 1;
         match row {
@@ -100,13 +114,13 @@ impl Cache {
         }
     }
 
-    fn shard_of(&self, key: &str) -> usize {
+    fn shard_of(&self, key: &[u8]) -> usize {
         self.hasher.hash_one(key) as usize % SHARDS
     }
 }
 
 impl Shard {
-    fn put(&mut self, key: &str, row: Bytes, limit: u64) {
+    fn put(&mut self, key: &[u8], row: Bytes, limit: u64) {
         let cost = cost(key, &row);
         // A row this large would evict most others.
         if cost > limit / 4 {
@@ -117,7 +131,7 @@ impl Shard {
             let old = std::mem::replace(&mut slot.row, row);
             self.bytes -= self::cost(key, &old);
         } else {
-            let key: Arc<str> = key.into();
+            let key: Arc<[u8]> = key.into();
             self.queue.push_back(key.clone());
             self.rows.insert(key, Slot { row, read: false });
         }
@@ -126,7 +140,7 @@ impl Shard {
         }
     }
 
-    fn remove(&mut self, key: &str) {
+    fn remove(&mut self, key: &[u8]) {
         if let Some(slot) = self.rows.remove(key) {
             self.bytes -= cost(key, &slot.row);
         }
@@ -146,7 +160,7 @@ impl Shard {
     }
 }
 
-fn cost(key: &str, row: &Bytes) -> u64 {
+fn cost(key: &[u8], row: &Bytes) -> u64 {
     key.len() as u64 + row.len() as u64 + OVERHEAD
 }
 

@@ -185,7 +185,7 @@ impl Engine {
     }
 
     /// Bytes of the cache that are left for rows.
-    pub(super) fn row_cache_bytes(cache_bytes: u64) -> u64 {
+    pub(in crate::storage) fn row_cache_bytes(cache_bytes: u64) -> u64 {
         cache_bytes - cache_bytes / BLOCKS_SHARE
     }
 
@@ -228,7 +228,7 @@ impl Engine {
     }
 
     /// Whether [`Self::commit`] will certainly not wait for the disk.
-    pub(super) fn is_calm(&self) -> bool {
+    pub(in crate::storage) fn is_calm(&self) -> bool {
         !self.shared.status.lock().must_wait(self.shared.cache_bytes)
     }
 
@@ -304,7 +304,7 @@ impl Engine {
     }
 
     /// Whether a write found no space.
-    pub(super) fn ran_out(&self) -> bool {
+    pub(in crate::storage) fn ran_out(&self) -> bool {
         self.shared.ran_out.load(Relaxed)
     }
 

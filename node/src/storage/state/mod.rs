@@ -46,9 +46,8 @@ pub(super) mod fuzz;
 mod tests;
 
 use apply::{Applier, ApplierState};
-use cache::Cache;
-use engine::Engine;
-pub(super) use engine::{RowIter, Snapshot};
+pub(super) use cache::Cache;
+pub(super) use engine::{Engine, RowIter, Snapshot};
 pub(super) use generation::{Generation, check_old_tables};
 pub(super) use read::applied;
 use rows::MEMBERSHIP;

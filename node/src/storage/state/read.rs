@@ -27,16 +27,7 @@ pub(super) fn get(
     generation: impl Fn() -> Arc<Generation>,
     key: &str,
 ) -> Result<Option<Versioned>, StateError> {
-    let found = match cache.get(key) {
-        Ok(row) => Some(row),
-        Err(ticket) => {
-            let found = row(&generation(), &rows::row(KEY, key))?;
-            if let Some(row) = &found {
-                cache.fill(ticket, key, row.clone());
-            }
-            found
-        }
-    };
+    let found = cache.get_or_read(key.as_bytes(), || row(&generation(), &rows::row(KEY, key)))?;
     found.map(|row| rows::parse_row(&row).ok_or_else(|| unreadable(&generation(), key))).transpose()
 }
 
