@@ -22,6 +22,10 @@ mod simulated {
     use muster_whole::course;
     use muster_whole::run::{Plan, run};
 
+    /// The allocator of `muster-node`. That of the system takes a tenth of a run.
+    #[global_allocator]
+    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
     /// Runs whole nodes in a simulated world.
     #[derive(Debug, Parser)]
     struct Arguments {
