@@ -155,7 +155,7 @@ impl Parts {
             keyspace.clone(),
             storage.clone(),
             replication.peers.clone(),
-            flags.heartbeat.0,
+            flags,
             gossip.members.clone(),
         );
         let (waits_for, waiting) = watch::channel(None);
@@ -206,6 +206,10 @@ impl Parts {
             }
             Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
+            (why, is_full) = self.ring.ring.failed() => match is_full {
+                true => Ok(End::Reopen),
+                false => Err(StartError::Failed(why.0)),
+            },
             why = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(End::Reopen),
                 false => Err(StartError::Failed(why)),

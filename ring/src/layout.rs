@@ -201,6 +201,16 @@ impl Layout {
         HashRange::of(hash, self.slots.len()).number
     }
 
+    /// The slot that holds keys with this hash; `None`: there are no slots yet.
+    pub fn slot(&self, hash: u64) -> Option<&Slot> {
+        self.slots.get(self.slot_of(hash))
+    }
+
+    /// Whether the present step of the hash's slot began with this version of the layout.
+    pub fn is_in_epoch(&self, hash: u64, epoch: u64) -> bool {
+        self.slot(hash).is_some_and(|slot| slot.epoch == epoch)
+    }
+
     /// The lowest hash of a slot, and that of the next one, if there is one.
     pub fn hashes(&self, slot: usize) -> (u64, Option<u64>) {
         HashRange { number: slot, count: self.slots.len() }.bounds()
@@ -274,6 +284,11 @@ impl Slot {
     /// All nodes that may hold data of the slot, each once.
     pub fn holders(&self) -> BTreeSet<NodeNumber> {
         self.writers().flatten().copied().collect()
+    }
+
+    /// Whether a node is one of the [holders](Self::holders).
+    pub fn is_held_by(&self, node: NodeNumber) -> bool {
+        self.writers().any(|group| group.contains(&node))
     }
 
     /// The nodes that have to copy the slot before they may serve it.

@@ -30,5 +30,5 @@ pub mod record;
 pub use context::ContextError;
 pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 pub use operation::{Coordinator, Operation, Output, Reply};
-pub use recent::{Recall, Recent};
+pub use recent::{Attempt, Recall, Recent};
 pub use record::{Actor, Dot, Record, Version, VersionVector, Write};

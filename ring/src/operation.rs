@@ -3,29 +3,32 @@
 //! ```text
 //! read   ask a majority of the owners ── their copies are equal ──────────────────────────> answer
 //!                                     └─ they differ: store the merged copy at a majority ─> answer
-//! write  offer the new copy to the other owners ── one of them takes it: store it here ────> answer
-//!                                               └─ none does: learn from their copies, and offer again
+//! write  get the votes and copies of a majority ── add the version, store it at a majority ─> answer
+//!   or   offer the new copy to the other owners ── one takes it: store it at a majority ────> answer
+//!                                               └─ it refuses: learn from its copy, and offer again
 //! ```
 //!
 //! This is the atomic register of Attiya, Bar-Noy and Dolev ("Sharing Memory Robustly in Message-Passing Systems", 1995)
-//! for several writers. A read stores what it returns, so that no later read returns anything older.
+//! for several writers. An offer does both rounds of a write in one. An owner takes it only if the copy covers everything
+//! that the owner has. The coordinator and this owner are a majority of three, so they have missed no finished write.
 //!
-//! An owner takes an offer only if the copy covers everything that the owner has, and if the owner has never had the write.
-//! The coordinator and this owner are a majority of three. So no finished write was missed, and no write is applied twice,
-//! even if two owners carry it out.
+//! # Invariants
 //!
-//! While a slot moves, one owner is not enough, so a write reads first, as in the paper.
+//! - A read stores what it returns, so that no later read returns anything older.
+//! - A write becomes one version at most, even if several owners carry it out. No owner has the version before a majority
+//!   has [voted](crate::recent) for this attempt. To take an offer is a vote as well.
+//! - The version keeps its dot while an owner may have taken an offer.
 //!
 //! The caller sends what [`Operation::poll`] returns, and passes on the replies. It handles one write of a key at a time.
 //! Before the next one, it has stored the last one, or continues as another actor.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::layout::{NodeNumber, Slot};
-use crate::quorum::{Consistency, majority};
+use crate::layout::{NodeNumber, Slot, Step};
+use crate::quorum::Consistency;
 use crate::recent::Recall;
-use crate::record::{Record, Write};
+use crate::record::{Dot, Record, Write};
 
 /// The reply of an owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,10 +37,12 @@ pub enum Reply {
     Copy(Record, Recall),
     /// It has stored the copy that it was sent.
     Stored,
-    /// It knows a later step of the slot's move. Only the coordinator itself may have stored the copy.
+    /// It knows a later step of the slot's move.
     Later,
-    /// It did not answer, or cannot do it.
+    /// It was not reached, or has refused the request.
     Failed,
+    /// It may have carried the request out, but did not say so.
+    Lost,
 }
 
 /// A task for the caller.
@@ -45,6 +50,8 @@ pub enum Reply {
 pub enum Output {
     /// Ask a node for its copy.
     Read(NodeNumber),
+    /// Ask a node for its copy and its [vote](crate::Recent::vote).
+    Vote(NodeNumber),
     /// Have a node store this copy, if it covers everything that the node has, and if the write is [`Recall::New`] there.
     /// Send it only once: a second one could be taken after the first was not.
     Offer(NodeNumber, Arc<Record>),
@@ -63,19 +70,14 @@ pub struct Answer {
     pub copies: usize,
 }
 
-/// Why an operation did not succeed.
+/// Why an operation did not succeed. [`Operation::may_apply`] says what became of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// Too few owners have answered.
-    TooFew {
-        /// Those without an answer.
-        missing: BTreeSet<NodeNumber>,
-        /// Whether the write may still take effect.
-        may_apply: bool,
-    },
-    /// The write was sent before, and the owners cannot tell whether it was applied.
+    /// Too few owners have answered. These have not.
+    TooFew(BTreeSet<NodeNumber>),
+    /// The owners cannot tell whether another attempt has applied the write.
     Unsure,
-    /// The slot has moved on. [`Operation::restart`] continues with the new layout.
+    /// The slot has moved on. See [`Operation::restart`].
     Moved,
     /// The key has too many concurrent values. The client has to read them first.
     TooManySiblings(Arc<Record>),
@@ -84,7 +86,7 @@ pub enum Failure {
 /// The owner that carries an operation out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coordinator {
-    /// Its number.
+    /// Its number. It is one of the slot's readers.
     pub me: NodeNumber,
     /// The owners that seem to be away. They are asked last.
     pub away: BTreeSet<NodeNumber>,
@@ -92,10 +94,44 @@ pub struct Coordinator {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
-    /// No owner has taken the new copy, as far as is known.
-    Offer(Arc<Record>),
+    /// A read, or the search for an earlier attempt of the write.
     Read,
+    /// The coordinator votes first, and then the others.
+    Vote,
+    /// No owner has taken the new copy, as far as is known.
+    Offer,
     Store(Arc<Record>),
+}
+
+/// How far an owner has come in the present phase.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Progress {
+    Unasked,
+    Asked,
+    Offered(Arc<Record>),
+    Replied(Reply),
+}
+
+impl Progress {
+    fn recall(&self) -> Option<Recall> {
+        if let Self::Replied(Reply::Copy(_, recall)) = self { Some(*recall) } else { None }
+    }
+
+    fn is_willing(&self) -> bool {
+        self.recall() == Some(Recall::New)
+    }
+
+    fn has_stored(&self) -> bool {
+        matches!(self, Self::Replied(Reply::Stored))
+    }
+
+    fn is_later(&self) -> bool {
+        matches!(self, Self::Replied(Reply::Later))
+    }
+
+    fn is_awaited(&self) -> bool {
+        matches!(self, Self::Asked | Self::Offered(_))
+    }
 }
 
 /// The state of an operation.
@@ -104,77 +140,57 @@ pub struct Operation {
     coordinator: Coordinator,
     slot: Slot,
     consistency: Consistency,
-    /// Until it is known to be applied.
     write: Option<Write>,
-    /// Whether the coordinator itself has never had the write.
-    is_new_here: bool,
-    /// Whether an owner has had it.
+    /// The dot of the last offer.
+    dot: Option<Dot>,
+    /// Whether an owner has stored the write.
     is_recalled: bool,
     /// Everything that the coordinator has learned of the key.
     known: Record,
     phase: Phase,
     /// Grows with each phase, so that late replies to an earlier one do not count.
     round: u32,
-    /// Readers that are asked if others do not answer soon.
-    unasked: Vec<NodeNumber>,
-    copies: BTreeMap<NodeNumber, Record>,
-    /// Owners that cannot tell whether they have had the write.
-    unsure: BTreeSet<NodeNumber>,
-    stored: BTreeSet<NodeNumber>,
-    failed: BTreeSet<NodeNumber>,
-    /// Whether an owner may have the new version.
-    may_apply: bool,
+    /// The nodes that take part in this phase, in the order in which they are asked.
+    owners: Vec<(NodeNumber, Progress)>,
     outputs: VecDeque<Output>,
-    ended: bool,
+    /// Whether the replies take longer than usual.
+    is_late: bool,
+    has_ended: bool,
 }
 
 impl Operation {
-    /// Begins to read a key, or to write it. `own` is the coordinator's copy, and `recall` whether it recalls the write.
-    pub fn new(
-        coordinator: Coordinator,
-        slot: Slot,
-        consistency: Consistency,
-        own: Record,
-        write: Option<Write>,
-        recall: Recall,
-    ) -> Self {
+    /// Begins to read a key, or to write it.
+    pub fn new(coordinator: Coordinator, slot: Slot, consistency: Consistency, write: Option<Write>) -> Self {
+        // A write that may reach no majority reads first. If that fails, it has used no vote and left no offer in doubt.
+        let is_hopeful = consistency.is_met([slot.readers()].into_iter(), |node| !coordinator.away.contains(&node));
+        let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !is_hopeful);
         let mut operation = Self {
             coordinator,
             slot,
             consistency,
             write,
-            is_new_here: recall == Recall::New,
+            dot: None,
             is_recalled: false,
-            known: own,
+            known: Record::default(),
             phase: Phase::Read,
             round: 0,
-            unasked: Vec::new(),
-            copies: BTreeMap::new(),
-            unsure: BTreeSet::new(),
-            stored: BTreeSet::new(),
-            failed: BTreeSet::new(),
-            may_apply: false,
+            owners: Vec::new(),
             outputs: VecDeque::new(),
-            ended: false,
+            is_late: false,
+            has_ended: false,
         };
-        operation.start();
+        operation.begin(if reads_first { Phase::Read } else { Phase::Vote });
         operation
     }
 
-    /// Continues after [`Failure::Moved`], with the slot as it is now.
-    pub fn restart(&mut self, slot: Slot) {
-        if let Phase::Store(record) = &self.phase {
-            self.known.merge(record);
-        }
-        self.slot = slot;
-        self.ended = false;
-        if let Some(write) = &mut self.write {
-            // Another owner may have been asked meanwhile.
-            write.is_repeated = true;
-            self.is_new_here &= !self.may_apply;
-        }
-        self.outputs.clear();
-        self.start();
+    /// Continues to store a copy after [`Failure::Moved`], with the slot as it is now. Returns false if the operation had
+    /// not come so far. The request then has to be sent again, because votes count in one epoch only.
+    pub fn restart(&mut self, slot: Slot) -> bool {
+        let Phase::Store(_) = self.phase else { return false };
+        (self.slot, self.has_ended) = (slot, false);
+        self.begin(self.phase.clone());
+        self.advance();
+        true
     }
 
     /// The epoch that every request of this operation names.
@@ -189,64 +205,60 @@ impl Operation {
 
     /// Whether the write may take effect although the operation has failed.
     pub fn may_apply(&self) -> bool {
-        self.may_apply
+        let is_stored = self.write.is_some() && matches!(self.phase, Phase::Store(_));
+        is_stored || self.is_recalled || self.is_in_doubt()
     }
 
-    /// Whether another owner may have a write of the coordinator that the coordinator itself does not have. It must then
-    /// continue as another [`Actor`](crate::Actor).
-    pub fn may_have_lost_a_write(&self) -> bool {
-        self.may_apply && !matches!(self.phase, Phase::Store(_))
+    /// Whether another owner may have taken an offer, which the coordinator itself has not stored. If the operation ends
+    /// like this, the coordinator must continue as another [`Actor`](crate::Actor).
+    pub fn is_in_doubt(&self) -> bool {
+        self.phase == Phase::Offer && self.any(|it| matches!(it, Progress::Offered(_) | Progress::Replied(Reply::Lost)))
     }
 
     /// Takes the reply of a node to an output of this round.
     pub fn handle(&mut self, from: NodeNumber, round: u32, reply: Reply) {
-        if self.ended || round != self.round {
+        let Some((_, progress)) = self.owners.iter_mut().find(|(node, _)| *node == from) else { return };
+        if self.has_ended || round != self.round {
             return;
         }
-        match reply {
-            Reply::Copy(copy, recall) => {
-                self.learn(from, copy, recall);
-                if let Phase::Store(record) = &self.phase {
-                    // Another owner has taken the offer.
-                    self.outputs.push_back(Output::Store(from, record.clone()));
-                }
-            }
-            Reply::Stored => _ = self.stored.insert(from),
-            Reply::Later => return self.end(Err(Failure::Moved)),
-            Reply::Failed => {
-                self.failed.insert(from);
-                self.ask_the_rest();
-            }
+        if let Reply::Copy(copy, recall) = &reply {
+            self.known.merge(copy);
+            let has_it = self.write.as_ref().is_some_and(|write| copy.has_write(write.id));
+            self.is_recalled |= has_it || *recall == Recall::Known;
         }
-        match self.phase.clone() {
-            Phase::Offer(record) => self.after_offer(record),
-            Phase::Read => self.after_copy(),
-            Phase::Store(record) if self.is_stored() => {
-                self.end(Ok(Answer { record, copies: self.stored.len() }));
+        let before = std::mem::replace(progress, Progress::Replied(reply));
+        match (before, &self.phase) {
+            (Progress::Offered(taken), Phase::Offer) if progress.has_stored() => self.accept(taken),
+            // Another owner was faster. This one has refused its offer, or has taken an earlier one.
+            (Progress::Offered(offered), Phase::Store(record))
+                if progress.recall().is_some() || !Arc::ptr_eq(&offered, record) =>
+            {
+                *progress = Progress::Unasked;
             }
-            Phase::Store(_) => {}
+            _ => {}
         }
-        let may_answer = |node| !self.failed.contains(&node);
-        let is_possible = match self.phase {
-            Phase::Offer(_) => true,
-            Phase::Read => self.consistency.is_met([self.slot.readers()].into_iter(), may_answer),
-            Phase::Store(_) => self.consistency.is_met(self.slot.writers(), may_answer),
-        };
-        if !self.ended && !is_possible {
-            self.give_up();
-        }
+        self.advance();
     }
 
-    /// Asks all owners that can answer a read. Call this if the first ones take longer than usual.
-    pub fn ask_the_rest(&mut self) {
-        self.outputs.extend(std::mem::take(&mut self.unasked).into_iter().map(Output::Read));
+    /// Call this if the replies take longer than usual. A read then asks all owners.
+    pub fn hurry(&mut self) {
+        self.is_late = true;
+        if !self.has_ended {
+            self.advance();
+        }
     }
 
     /// Ends the operation, for example after a time-out.
     pub fn give_up(&mut self) {
-        let answered = |node: &NodeNumber| self.copies.contains_key(node) || self.stored.contains(node);
-        let missing = self.slot.holders().into_iter().filter(|node| !answered(node)).collect();
-        self.end(Err(Failure::TooFew { missing, may_apply: self.may_apply }));
+        let missing = self.owners.iter().filter(|(_, progress)| progress.recall().is_none() && !progress.has_stored());
+        let failure = if self.any(Progress::is_later) {
+            Failure::Moved
+        } else if self.phase != Phase::Read && self.any(|it| it.recall() == Some(Recall::Unsure)) {
+            Failure::Unsure
+        } else {
+            Failure::TooFew(missing.map(|(node, _)| *node).collect())
+        };
+        self.end(Err(failure));
     }
 
     /// The next task.
@@ -255,152 +267,171 @@ impl Operation {
     }
 
     fn end(&mut self, result: Result<Answer, Failure>) {
-        if !std::mem::replace(&mut self.ended, true) {
+        if !std::mem::replace(&mut self.has_ended, true) {
             self.outputs.push_back(Output::End(result));
         }
     }
 
     fn begin(&mut self, phase: Phase) {
-        self.phase = phase;
-        self.round += 1;
-        self.unasked.clear();
-        self.copies.clear();
-        self.unsure.clear();
-        self.stored.clear();
-        self.failed.clear();
-    }
-
-    fn start(&mut self) {
-        match &self.write {
-            Some(write) if !write.is_repeated && self.may_offer() => self.offer(),
-            _ => self.read(),
-        }
-    }
-
-    /// Whether one owner that takes an offer is enough.
-    fn may_offer(&self) -> bool {
-        let owners = &self.slot.owners;
-        let is_stable = self.slot.next.is_none() && owners.contains(&self.coordinator.me);
-        self.is_new_here && is_stable && self.consistency == Consistency::Quorum && majority(owners.len()) == 2
-    }
-
-    /// Takes in the copy of an owner.
-    fn learn(&mut self, from: NodeNumber, copy: Record, recall: Recall) {
-        self.known.merge(&copy);
-        self.copies.insert(from, copy);
-        self.is_recalled |= self.write.as_ref().is_some_and(|write| self.known.has_applied(write.id));
-        match recall {
-            Recall::Known => self.is_recalled = true,
-            // The coordinator has become unsure only by this operation.
-            Recall::Unsure if from == self.coordinator.me && self.is_new_here => {}
-            Recall::Unsure => _ = self.unsure.insert(from),
-            Recall::New => {}
-        }
-    }
-
-    fn offer(&mut self) {
-        let Some(write) = &self.write else { return };
-        let mut record = self.known.clone();
-        if record.write(write.clone()).is_err() {
-            return self.end(Err(Failure::TooManySiblings(Arc::new(record))));
-        }
-        let record = Arc::new(record);
-        self.begin(Phase::Offer(record.clone()));
-        self.may_apply = true;
-        let others = self.slot.owners.iter().filter(|node| **node != self.coordinator.me);
-        self.outputs.extend(others.map(|node| Output::Offer(*node, record.clone())));
-    }
-
-    fn after_offer(&mut self, record: Arc<Record>) {
-        if !self.stored.is_empty() {
-            self.write = None;
-            let lacking = self.copies.keys().chain([&self.coordinator.me]);
-            self.outputs.extend(lacking.map(|node| Output::Store(*node, record.clone())));
-            self.phase = Phase::Store(record);
-        } else if self.copies.len() + self.failed.len() + 1 == self.slot.owners.len() {
-            let has_failed = !self.failed.is_empty();
-            if self.is_recalled && !has_failed {
-                self.settle();
-            } else if self.is_recalled || self.unsure.len() == self.copies.len() {
-                self.may_apply = has_failed;
-                self.give_up();
-            } else if has_failed {
-                self.write_anew();
-            } else {
-                self.may_apply = false;
-                self.offer();
-            }
-        }
-    }
-
-    /// An owner that has failed may have taken the offer. If so, the version that is stored now counts instead.
-    fn write_anew(&mut self) {
-        let Some(write) = &mut self.write else { return };
-        write.is_repeated = true;
-        match self.known.write(write.clone()) {
-            Ok(_) => self.settle(),
-            Err(_) => self.end(Err(Failure::TooManySiblings(Arc::new(self.known.clone())))),
-        }
-    }
-
-    /// The write was applied before, and perhaps replaced since.
-    fn settle(&mut self) {
-        (self.write, self.may_apply) = (None, true);
-        self.store();
-    }
-
-    fn read(&mut self) {
-        self.begin(Phase::Read);
         let Coordinator { me, away } = &self.coordinator;
-        let mut readers = self.slot.readers().to_vec();
+        let readers = self.slot.readers();
+        self.owners.clear();
+        self.owners.extend(readers.iter().map(|node| (*node, Progress::Unasked)));
         // Each owner asks the next one, so that all get the same load.
-        let after_me = readers.iter().position(|node| node == me).unwrap_or_default();
-        readers.rotate_left(after_me);
-        readers.sort_by_key(|node| (node != me, away.contains(node)));
-        self.unasked = readers.split_off(self.consistency.needed(readers.len()).min(readers.len()));
-        self.outputs.extend(readers.into_iter().map(Output::Read));
+        self.owners.rotate_left(readers.iter().position(|node| node == me).unwrap_or_default());
+        self.owners.sort_by_key(|(node, _)| (node != me, away.contains(node)));
+        self.outputs.clear();
+        (self.phase, self.round) = (phase, self.round + 1);
+        match self.phase {
+            Phase::Read => self.ask(self.consistency.needed(readers.len()), Output::Read),
+            Phase::Vote => self.ask(1, Output::Vote),
+            Phase::Offer | Phase::Store(_) => {}
+        }
     }
 
-    /// Goes on once enough copies have come.
+    /// Does what the replies so far allow, and gives up once no further reply can help.
+    fn advance(&mut self) {
+        match &self.phase {
+            Phase::Read => self.after_copy(),
+            Phase::Vote => self.after_vote(),
+            Phase::Offer => self.after_refusal(),
+            Phase::Store(record) => self.after_store(record.clone()),
+        }
+        let has_moved = self.is_late && self.any(Progress::is_later) && !self.is_in_doubt();
+        if !self.has_ended && (has_moved || !self.any(Progress::is_awaited)) {
+            self.give_up();
+        }
+    }
+
     fn after_copy(&mut self) {
-        let has_copy = |node| self.copies.contains_key(&node);
-        if !self.consistency.is_met([self.slot.readers()].into_iter(), has_copy) {
+        if !self.is_read() {
+            if self.is_late || self.any(|it| matches!(it, Progress::Replied(_)) && it.recall().is_none()) {
+                self.ask(usize::MAX, Output::Read);
+            }
+        } else if self.write.is_some() && !self.is_recalled {
+            self.begin(Phase::Vote);
+        } else {
+            self.store();
+        }
+    }
+
+    fn after_vote(&mut self) {
+        if self.is_recalled {
+            return if self.is_read() { self.store() } else { self.begin(Phase::Read) };
+        }
+        if !self.is(self.coordinator.me, Progress::is_willing) {
             return;
         }
-        let Some(write) = &self.write else { return self.store() };
+        // At the switch, the votes must overlap those of the steps before and after it, so both groups vote.
+        let switches = self.slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);
+        let readers = self.slot.readers().len();
+        if !switches && readers <= 3 && self.consistency.needed(readers) == 2 {
+            self.phase = Phase::Offer;
+            return self.after_refusal();
+        }
+        if !self.consistency.is_met(self.slot.writers(), |node| self.is(node, Progress::is_willing)) {
+            self.add_writers();
+            return self.ask(usize::MAX, Output::Vote);
+        }
+        if let Some(record) = self.written() {
+            self.known = record;
+            self.store();
+        }
+    }
+
+    /// Offers the write to each owner that may still take it.
+    fn after_refusal(&mut self) {
         if self.is_recalled {
-            return self.settle();
+            return self.store();
         }
-        let is_sure = |node| self.copies.contains_key(&node) && !self.unsure.contains(&node);
-        if write.is_repeated && !self.consistency.is_met([self.slot.readers()].into_iter(), is_sure) {
-            self.ask_the_rest();
-            if self.copies.len() + self.failed.len() == self.slot.readers().len() {
-                self.end(Err(Failure::Unsure));
+        let mut offer = None;
+        for at in 1..self.owners.len() {
+            let (node, progress) = &self.owners[at];
+            // An offer to an owner that is away would stay in doubt.
+            let is_spared = self.coordinator.away.contains(node)
+                && self.any(|it| it.is_later() || it.is_awaited() && !self.is_late);
+            if progress.is_willing() || *progress == Progress::Unasked && !is_spared {
+                let node = *node;
+                offer = offer.or_else(|| self.written().map(Arc::new));
+                let Some(record) = &offer else { return };
+                self.outputs.push_back(Output::Offer(node, record.clone()));
+                self.owners[at].1 = Progress::Offered(record.clone());
             }
-        } else if self.may_offer() {
-            self.offer();
-        } else if self.known.write(write.clone()).is_err() {
-            self.end(Err(Failure::TooManySiblings(Arc::new(self.known.clone()))));
-        } else {
-            self.settle();
         }
+    }
+
+    /// Everything that is known, and the new version. `None`: the version cannot be added, at least for now.
+    fn written(&mut self) -> Option<Record> {
+        let (mut write, mut record) = (self.write.clone()?, self.known.clone());
+        write.now = self.dot.map_or(write.now, |dot| dot.timestamp);
+        let dot = record.write(write).ok();
+        if self.is_in_doubt() && dot != self.dot {
+            return None;
+        }
+        if dot.is_none() {
+            self.end(Err(Failure::TooManySiblings(Arc::new(record))));
+            return None;
+        }
+        self.dot = dot;
+        Some(record)
+    }
+
+    /// An owner has taken an offer. The other offers are still under way, and count as well.
+    fn accept(&mut self, record: Arc<Record>) {
+        self.phase = Phase::Store(record);
+        let lacking = self.owners.iter_mut().filter(|(_, progress)| progress.recall().is_some());
+        lacking.for_each(|(_, progress)| *progress = Progress::Unasked);
     }
 
     /// Stores what is known at the owners that lack some of it.
     fn store(&mut self) {
-        let record = Arc::new(self.known.clone());
-        let current = self.copies.iter().filter(|(_, copy)| **copy == *record).map(|(node, _)| *node);
-        let current = current.collect();
-        self.begin(Phase::Store(record.clone()));
-        self.stored = current;
-        if self.is_stored() {
-            return self.end(Ok(Answer { record, copies: self.stored.len() }));
+        let record = Arc::new(std::mem::take(&mut self.known));
+        for (_, progress) in &mut self.owners {
+            // The copies for a write need not be on disk yet.
+            let has_it =
+                self.write.is_none() && matches!(progress, Progress::Replied(Reply::Copy(copy, _)) if *copy == *record);
+            *progress = if has_it { Progress::Replied(Reply::Stored) } else { Progress::Unasked };
         }
-        let lacking = self.slot.holders().into_iter().filter(|node| !self.stored.contains(node));
-        self.outputs.extend(lacking.map(|node| Output::Store(node, record.clone())));
+        self.outputs.clear();
+        (self.phase, self.round) = (Phase::Store(record.clone()), self.round + 1);
+        self.after_store(record);
     }
 
-    fn is_stored(&self) -> bool {
-        self.consistency.is_met(self.slot.writers(), |node| self.stored.contains(&node))
+    fn after_store(&mut self, record: Arc<Record>) {
+        if self.consistency.is_met(self.slot.writers(), |node| self.is(node, Progress::has_stored)) {
+            let copies = self.owners.iter().filter(|(_, progress)| progress.has_stored()).count();
+            return self.end(Ok(Answer { record, copies }));
+        }
+        self.add_writers();
+        self.ask(usize::MAX, |node| Output::Store(node, record.clone()));
+    }
+
+    /// While the slot moves, more nodes write it than read it.
+    fn add_writers(&mut self) {
+        for node in self.slot.writers().flatten() {
+            if self.owners.iter().all(|(known, _)| known != node) {
+                self.owners.push((*node, Progress::Unasked));
+            }
+        }
+    }
+
+    /// Asks up to `count` further owners.
+    fn ask(&mut self, count: usize, output: impl Fn(NodeNumber) -> Output) {
+        for (node, progress) in self.owners.iter_mut().filter(|(_, it)| *it == Progress::Unasked).take(count) {
+            *progress = Progress::Asked;
+            self.outputs.push_back(output(*node));
+        }
+    }
+
+    fn is_read(&self) -> bool {
+        self.consistency.is_met([self.slot.readers()].into_iter(), |node| self.is(node, |it| it.recall().is_some()))
+    }
+
+    fn is(&self, node: NodeNumber, condition: impl Fn(&Progress) -> bool) -> bool {
+        self.owners.iter().any(|(owner, progress)| *owner == node && condition(progress))
+    }
+
+    fn any(&self, condition: impl Fn(&Progress) -> bool) -> bool {
+        self.owners.iter().any(|(_, progress)| condition(progress))
     }
 }

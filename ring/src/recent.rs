@@ -1,12 +1,12 @@
 //! The writes that an owner has had lately.
 //!
-//! A node that gets no answer from one owner sends the same write to another one. That owner asks a majority whether they
-//! recall it. A write that no majority has stored was never read, so it is still new:
+//! A node that gets no answer from one owner sends the same write to another one, as another *attempt*. The first owner
+//! may only be slow. So each owner votes for one attempt of a write, and only an attempt with a majority may apply it:
 //!
 //! ```text
-//! n1 stores w, and fails      n2 and n3 do not recall w    ──> n2 carries it out
-//! n1 and n3 store w           n3 has it                    ──> n2 stores it at a majority, as it is
-//! n4 has replaced w since     n3 recalls w                 ──> w was applied, and nothing is left to do
+//! n1 votes for attempt 0, and fails      n2 and n3 vote for attempt 1    ──> n2 applies the write
+//! n1 and n3 store the write              n3 recalls it                   ──> n2 stores n3's copy at a majority
+//! n1 and n3 vote for attempt 0           only n2 votes for attempt 1     ──> the outcome is unknown
 //! ```
 
 use std::collections::HashMap;
@@ -14,33 +14,51 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Dot, Record};
+use crate::record::Record;
 
-/// No request may take longer. So each write is recalled for at least this time.
+/// No request may take longer. So each write is recalled for this time, unless [`MOST`] others follow it sooner.
 pub const LONGEST_REQUEST: Duration = Duration::from_secs(60);
 
-/// Whether an owner has stored a write before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+/// 900,000 writes take 18 MB. An owner keeps twice as many at most.
+pub const MOST: usize = 900_000;
+
+/// One of the attempts to apply a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The [id](crate::Write::id) of the write.
+    pub write: u64,
+    /// 0 at first. The sender chooses another number at random whenever an attempt has an unknown outcome.
+    pub number: u32,
+    /// How long ago the write was first sent. Attempts that certainly had no effect do not count.
+    pub age: Duration,
+}
+
+/// What an owner knows about a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Recall {
-    /// It has not.
+    /// It has seen no other attempt.
     #[default]
     New,
-    /// It has started, or begun to own the key, only after the write was first sent. Or it has offered the write to the
-    /// other owners, and does not know yet whether one has taken it.
+    /// It has voted for another attempt, or may have done so and forgotten it.
     Unsure,
-    /// It has.
+    /// It has stored the write.
     Known,
 }
 
-/// The ids of the writes of the last one or two minutes. A record that covers the dot has the write, or what has replaced
-/// it. `None`: the owner has only offered the write to others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Noted {
+    Voted(u32),
+    Stored,
+}
+
+/// The writes of the last one or two minutes, by their ids.
 #[derive(Debug)]
 pub struct Recent {
-    /// Every write since then is in one of the sets.
+    /// Every write since then is in one of the maps.
     since: Duration,
-    older: HashMap<u64, Option<Dot>>,
+    older: HashMap<u64, Noted>,
     newer_since: Duration,
-    newer: HashMap<u64, Option<Dot>>,
+    newer: HashMap<u64, Noted>,
 }
 
 impl Recent {
@@ -51,31 +69,36 @@ impl Recent {
 
     /// Notes the writes of a copy that was stored.
     pub fn note(&mut self, copy: &Record, now: Duration) {
-        copy.versions().iter().for_each(|version| self.note_write(version.write, Some(version.dot), now));
+        self.expire(now);
+        self.newer.extend(copy.versions().iter().map(|version| (version.write, Noted::Stored)));
     }
 
-    /// Notes a write that a dot covers. Or one that this owner offers to the others from now on.
-    pub fn note_write(&mut self, write: u64, dot: Option<Dot>, now: Duration) {
-        if now.saturating_sub(self.newer_since) > LONGEST_REQUEST {
-            self.since = self.newer_since;
+    /// What this owner knows about the write of an attempt.
+    pub fn recall(&self, attempt: Attempt, now: Duration) -> Recall {
+        match self.newer.get(&attempt.write).or_else(|| self.older.get(&attempt.write)) {
+            Some(Noted::Stored) => Recall::Known,
+            Some(Noted::Voted(number)) if *number == attempt.number => Recall::New,
+            None if now.saturating_sub(self.since) >= attempt.age => Recall::New,
+            Some(Noted::Voted(_)) | None => Recall::Unsure,
+        }
+    }
+
+    /// Like [`Self::recall`], but [`Recall::New`] is a vote: no other attempt gets this answer afterwards.
+    pub fn vote(&mut self, attempt: Attempt, now: Duration) -> Recall {
+        self.expire(now);
+        let recall = self.recall(attempt, now);
+        if recall == Recall::New {
+            self.newer.insert(attempt.write, Noted::Voted(attempt.number));
+        }
+        recall
+    }
+
+    /// Forgets old writes. Call this now and then, so that an idle owner frees their memory.
+    pub fn expire(&mut self, now: Duration) {
+        if now.saturating_sub(self.newer_since) > LONGEST_REQUEST || self.newer.len() >= MOST {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
-            self.newer_since = now;
-        }
-        let noted = self.newer.entry(write).or_default();
-        *noted = dot.or(*noted);
-    }
-
-    /// Whether a write is recalled that was first sent so long ago. `record` is the owner's copy of the key.
-    pub fn recall(&self, write: u64, record: &Record, age: Duration, now: Duration) -> Recall {
-        let noted = [self.newer.get(&write), self.older.get(&write)];
-        let is_covered = |dot: &Option<Dot>| dot.is_some_and(|dot| record.vector().covers(dot));
-        if noted.into_iter().flatten().any(is_covered) {
-            Recall::Known
-        } else if noted == [None, None] && now.saturating_sub(self.since) >= age {
-            Recall::New
-        } else {
-            Recall::Unsure
+            (self.since, self.newer_since) = (self.newer_since, now);
         }
     }
 }
@@ -85,27 +108,39 @@ mod tests {
     use super::*;
     use crate::record::{Actor, Write};
 
+    const AT: fn(u64) -> Duration = Duration::from_secs;
+
+    fn attempt(write: u64, number: u32, age: u64) -> Attempt {
+        Attempt { write, number, age: AT(age) }
+    }
+
     #[test]
     fn a_write_is_recalled_for_a_minute() {
-        let at = Duration::from_secs;
-        let record = |id| {
-            let (actor, mut record) = (Actor(1), Record::default());
-            let write = Write { id, is_repeated: false, actor, now: 1, seen: None, value: None, content_type: None };
-            record.write(write).unwrap();
-            record
-        };
-        let any = record(0);
-        let mut recent = Recent::new(at(100));
-        recent.note(&record(7), at(110));
-        assert_eq!(recent.recall(7, &any, at(5), at(111)), Recall::Known);
-        assert_eq!(recent.recall(8, &any, at(5), at(111)), Recall::New);
-        assert_eq!(recent.recall(8, &any, at(12), at(111)), Recall::Unsure, "sent before the start");
-        recent.note(&record(8), at(169));
-        assert_eq!(recent.recall(7, &any, at(59), at(169)), Recall::Known);
-        recent.note(&record(9), at(240));
-        assert_eq!(recent.recall(7, &any, at(130), at(240)), Recall::Unsure);
-        recent.note(&record(10), at(310));
-        assert_eq!(recent.recall(7, &any, at(300), at(310)), Recall::Unsure);
-        assert_eq!(recent.recall(9, &any, at(70), at(310)), Recall::Known);
+        let (actor, mut record) = (Actor(1), Record::default());
+        record
+            .write(Write { id: 7, is_repeated: false, actor, now: 1, seen: None, value: None, content_type: None })
+            .unwrap();
+        let mut recent = Recent::new(AT(100));
+        recent.note(&record, AT(110));
+        assert_eq!(recent.recall(attempt(8, 1, 5), AT(111)), Recall::New);
+        assert_eq!(recent.recall(attempt(8, 1, 12), AT(111)), Recall::Unsure, "sent before the start");
+        assert_eq!(recent.vote(attempt(7, 1, 59), AT(169)), Recall::Known);
+        assert_eq!(recent.vote(attempt(7, 1, 130), AT(240)), Recall::Unsure);
+    }
+
+    #[test]
+    fn an_owner_votes_for_one_attempt() {
+        let mut recent = Recent::new(AT(0));
+        let votes = [1, 0, 1].map(|number| recent.vote(attempt(7, number, 0), AT(5)));
+        assert_eq!(votes, [Recall::New, Recall::Unsure, Recall::New]);
+    }
+
+    #[test]
+    fn an_owner_without_room_knows_that_it_has_forgotten() {
+        let mut recent = Recent::new(AT(0));
+        recent.vote(attempt(0, 0, 0), AT(1));
+        (1..=2 * MOST as u64).for_each(|write| _ = recent.vote(attempt(write, 0, 0), AT(2)));
+        assert_eq!(recent.older.len() + recent.newer.len(), MOST + 1);
+        assert_eq!(recent.recall(attempt(0, 1, 2), AT(3)), Recall::Unsure);
     }
 }

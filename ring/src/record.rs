@@ -14,7 +14,7 @@
 //! This is the dotted version vector set of Almeida, Baquero, Gonçalves and others ("Scalable and Accurate Causality
 //! Tracking for Eventually Consistent Stores", 2014), with timestamps in place of counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,9 +24,6 @@ pub const MAX_SIBLINGS: usize = 64;
 
 /// 8 MiB: the same for all of them together. Nodes send each other whole records, of 48 MiB at most.
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
-
-/// How many repeated writes a record remembers. There is one when an owner fails during a write.
-const MAX_REPEATED: usize = 8;
 
 /// An owner, from one of its starts to the next. An owner that restarts may have forgotten its last writes, so it
 /// continues as another actor.
@@ -71,11 +68,6 @@ impl VersionVector {
             let known = self.0.entry(*actor).or_default();
             *known = (*known).max(*timestamp);
         }
-    }
-
-    /// The latest write that is known.
-    pub fn last(&self) -> Option<Dot> {
-        self.iter().map(|(actor, timestamp)| Dot { timestamp, actor }).max()
     }
 
     /// The highest timestamp; 0 if there is none.
@@ -133,9 +125,6 @@ pub struct Record {
     vector: VersionVector,
     /// The latest first.
     versions: Vec<Version>,
-    /// The last repeated writes, by their ids. Only the version with this dot counts. An owner that stored the write and
-    /// then failed has another one.
-    repeated: BTreeMap<u64, Dot>,
 }
 
 /// A key has [`MAX_SIBLINGS`] concurrent values already, or more than [`MAX_SIBLING_BYTES`].
@@ -161,29 +150,17 @@ impl Record {
 
     /// Combines two copies. If only one of them has a version, it is either new to the other, or was replaced there.
     pub fn merge(&mut self, other: &Self) {
-        let writes = self.repeated.keys().chain(other.repeated.keys()).copied();
-        let replaced: Vec<u64> = writes.filter(|id| self.has_replaced(*id) || other.has_replaced(*id)).collect();
         self.versions
             .retain(|own| !other.vector.covers(own.dot) || other.versions.iter().any(|their| their.dot == own.dot));
         let new = other.versions.iter().filter(|version| !self.vector.covers(version.dot));
         self.versions.extend(new.cloned());
         self.vector.merge(&other.vector);
-        for (write, dot) in &other.repeated {
-            let known = self.repeated.entry(*write).or_insert(*dot);
-            *known = (*known).max(*dot);
-        }
-        self.versions.retain(|version| !replaced.contains(&version.write));
         self.sort();
     }
 
-    /// Whether a repeated write was applied here and replaced since. Then its other attempts do not count either.
-    fn has_replaced(&self, write: u64) -> bool {
-        self.repeated.get(&write).is_some_and(|dot| self.versions.iter().all(|version| version.dot != *dot))
-    }
-
-    /// Whether a write is certainly part of this record, or was part of it and replaced since.
-    pub(crate) fn has_applied(&self, write: u64) -> bool {
-        self.versions.iter().any(|version| version.write == write) || self.has_replaced(write)
+    /// Whether one of its versions came with this write.
+    pub(crate) fn has_write(&self, write: u64) -> bool {
+        self.versions.iter().any(|version| version.write == write)
     }
 
     /// Adds a write. It replaces the versions that its writer has seen.
@@ -191,7 +168,7 @@ impl Record {
     /// # Errors
     /// When the record has too many versions that the writer has not seen, or too long ones. Nothing changes then.
     pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
-        let Write { id, is_repeated, actor, now, seen, value, content_type } = write;
+        let Write { id, actor, now, seen, value, content_type, .. } = write;
         let keeps = |version: &Version| seen.as_ref().is_some_and(|seen| !seen.covers(version.dot));
         let kept: Vec<&Version> = self.versions.iter().filter(|version| keeps(version)).collect();
         let bytes: usize = kept.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
@@ -204,11 +181,8 @@ impl Record {
             self.vector.merge(seen);
         }
         let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
-        self.vector.merge(&VersionVector::from_iter([(actor, dot.timestamp)]));
+        self.vector.0.insert(actor, dot.timestamp);
         self.versions.push(Version { dot, write: id, value, content_type });
-        if is_repeated {
-            self.repeated.insert(id, dot);
-        }
         self.sort();
         Ok(dot)
     }
@@ -242,21 +216,18 @@ impl Record {
         }
     }
 
-    /// Sorts the versions, and drops the second ones of repeated writes.
+    /// Sorts the versions. Two owners may each apply a write that needs no majority; then the later version stays.
     fn sort(&mut self) {
-        while self.repeated.len() > MAX_REPEATED {
-            let oldest = self.repeated.iter().min_by_key(|(_, dot)| **dot).map(|(write, _)| *write);
-            oldest.map(|write| self.repeated.remove(&write));
+        if self.versions.len() > 1 {
+            self.versions.sort_by_key(|version| std::cmp::Reverse(version.dot));
+            let mut writes = BTreeSet::new();
+            self.versions.retain(|version| writes.insert(version.write));
         }
-        self.versions.retain(|version| self.repeated.get(&version.write).is_none_or(|dot| *dot == version.dot));
-        self.versions.sort_by_key(|version| std::cmp::Reverse(version.dot));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -387,34 +358,11 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_write_does_not_return_from_another_attempt() {
-        let attempt = |actor| {
-            let mut record = Record::default();
-            record.write(Write { is_repeated: true, ..write(7, actor, None) }).unwrap();
-            record
-        };
-        let (mut cut_off, mut record) = (attempt(1), attempt(2));
-        let last = record.write(write(8, 2, None)).unwrap();
-        let before = cut_off.clone();
-        cut_off.merge(&record);
-        record.merge(&before);
-        assert_eq!(record, cut_off);
-        assert_eq!(record.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [last]);
-    }
-
-    #[test]
-    fn a_repeated_write_counts_once() {
-        // An owner with a fast clock has stored the write, and then failed.
-        let mut failed = Record::default();
-        failed.write(Write { now: 1000, ..write(7, 1, None) }).unwrap();
-        let mut record = Record::default();
-        record.write(Write { is_repeated: true, ..write(7, 2, None) }).unwrap();
-        let mut merged = record.clone();
-        merged.merge(&failed);
-        assert_eq!(merged.versions(), record.versions());
-        // Later writes remember that.
-        let last = record.write(write(8, 2, None)).unwrap();
-        failed.merge(&record);
-        assert_eq!(failed.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [last]);
+    fn two_versions_of_one_write_count_once() {
+        let (mut one, mut other) = (Record::default(), Record::default());
+        one.write(write(7, 1, None)).unwrap();
+        other.write(write(7, 2, None)).unwrap();
+        one.merge(&other);
+        assert_eq!(one.versions(), other.versions());
     }
 }

@@ -1,6 +1,6 @@
 //! One key, six nodes, random schedules: messages are late or lost, nodes restart, and the key's slot moves again and
 //! again while some nodes hear of it late. Clients send a request to another owner while the first one still works on it.
-//! Quorum reads and writes must be linearizable.
+//! Quorum reads and writes must be linearizable, and no write may become two versions.
 //!
 //! `MUSTER_SEEDS=100000 cargo test --release -p muster-ring` runs more schedules. A failure names its seed.
 
@@ -14,8 +14,8 @@ use muster_ring::operation::Failure;
 use muster_ring::plan::{Outlook, Report, Wanted, next_change};
 use muster_ring::quorum::{Consistency, majority};
 use muster_ring::{
-    Actor, Coordinator, Layout, LayoutChange, Member, NodeNumber, Operation, Output, Recall, Recent, Record, Reply,
-    Slot, Write,
+    Actor, Attempt, Coordinator, Dot, Layout, LayoutChange, Member, NodeNumber, Operation, Output, Recall, Recent,
+    Record, Reply, Slot, Write,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -42,12 +42,17 @@ enum Broken {
     Recall,
     /// An owner takes an offer that does not cover its own copy.
     Offer,
+    /// An owner votes for every attempt of a write.
+    Votes,
+    /// The coordinator takes an offer without a reply for refused.
+    Doubt,
 }
 
 #[derive(Debug, Clone)]
 enum Message {
     Read {
         request: Request,
+        votes: bool,
     },
     Store {
         request: Request,
@@ -71,6 +76,8 @@ struct Request {
     operation: usize,
     first_sent: usize,
     attempt: u32,
+    /// The [`Attempt::number`].
+    number: u32,
     round: u32,
 }
 
@@ -89,8 +96,8 @@ struct Node {
     record: Record,
     start: u32,
     recent: Recent,
-    /// When it last began to own the key.
-    gained: Duration,
+    /// When it began to use the present epoch of the slot.
+    epoch_since: usize,
     filled: BTreeSet<(usize, u64)>,
     sources: BTreeMap<u64, BTreeSet<NodeNumber>>,
 }
@@ -101,12 +108,13 @@ impl Node {
         self.recent.note(record, time(at));
     }
 
-    fn recall(&self, request: Request, broken: Broken, at: usize) -> Recall {
+    fn recall(&mut self, request: Request, votes: bool, broken: Broken, at: usize) -> Recall {
         let age = time(at - request.first_sent);
-        match self.recent.recall(request.operation as u64, &self.record, age, time(at)) {
-            _ if broken == Broken::Recall => Recall::New,
-            Recall::New if time(at) - self.gained < age => Recall::Unsure,
-            recall => recall,
+        let attempt = Attempt { write: request.operation as u64, number: request.number, age };
+        match broken {
+            Broken::Recall => Recall::New,
+            _ if votes && broken != Broken::Votes => self.recent.vote(attempt, time(at)),
+            _ => self.recent.recall(attempt, time(at)),
         }
     }
 }
@@ -121,6 +129,8 @@ struct Running {
     moved: bool,
     /// When the operation was first sent to an owner.
     first_sent: usize,
+    /// The [`Attempt::number`].
+    number: u32,
 }
 
 /// An operation of a client: the value that it wrote or read, and when.
@@ -151,6 +161,8 @@ struct World {
     /// The last attempt of each operation.
     last: BTreeMap<usize, u32>,
     attempts: u32,
+    /// The versions that any owner has ever had, by their writes.
+    versions: BTreeMap<u64, BTreeSet<Dot>>,
 }
 
 fn node_without_data() -> Node {
@@ -159,7 +171,7 @@ fn node_without_data() -> Node {
         record: Record::default(),
         start: 0,
         recent: Recent::new(Duration::ZERO),
-        gained: Duration::ZERO,
+        epoch_since: 0,
         filled: BTreeSet::new(),
         sources: BTreeMap::new(),
     }
@@ -183,6 +195,7 @@ impl World {
             events: Vec::new(),
             last: BTreeMap::new(),
             attempts: 0,
+            versions: BTreeMap::new(),
         };
         let members = world.wanted.keys().zip(0..);
         let member = |id: &Uuid| Member { id: *id, name: String::new(), zone: String::new(), left: None, settled: 0 };
@@ -223,10 +236,23 @@ impl World {
         self.changes.push(change);
     }
 
-    fn send(&mut self, at: usize, (from, to): (NodeNumber, NodeNumber), epoch: u64, message: Message) {
+    fn send(&mut self, at: usize, (from, to): (NodeNumber, NodeNumber), epoch: u64, mut message: Message) {
+        // The sender may stop waiting for a request that arrives nevertheless.
+        if let Message::Store { request, .. } = &mut message
+            && from != to
+            && self.random.random_bool(0.1)
+        {
+            let lost = self.lost(*request);
+            self.network.push(Sent { at, from: to, to: from, epoch, message: lost });
+            request.round = u32::MAX;
+        }
         if from == to || !self.random.random_bool(0.03) {
             self.network.push(Sent { at, from, to, epoch, message });
         }
+    }
+
+    fn lost(&self, request: Request) -> Message {
+        Message::Reply { request, reply: if self.broken == Broken::Doubt { Reply::Failed } else { Reply::Lost } }
     }
 
     /// A client begins an operation.
@@ -235,24 +261,22 @@ impl World {
         let is_write = self.random.random_bool(0.5);
         let value = if is_write { id as u32 + 1 } else { 0 };
         self.events.push(Event { is_write, value, began: at, ended: None });
-        self.start(id, at, at);
+        self.start(id, at, at, 0);
     }
 
     /// Has an owner carry the operation out, unless every owner is busy.
-    fn start(&mut self, id: usize, at: usize, first_sent: usize) {
+    fn start(&mut self, id: usize, at: usize, first_sent: usize, number: u32) {
         let busy: BTreeSet<_> = self.running.values().map(|running| running.coordinator).collect();
         let owners = self
             .nodes
             .iter()
-            .filter(|(number, node)| slot(&node.layout).latest_owners().contains(number) && !busy.contains(number));
+            .filter(|(number, node)| slot(&node.layout).readers().contains(number) && !busy.contains(number));
         let owners: Vec<NodeNumber> = owners.map(|(number, _)| *number).collect();
         let Some(&me) = owners.choose(&mut self.random) else { return };
-        let node = self.nodes.get_mut(&me).unwrap();
-        let request = Request { operation: id, first_sent, attempt: 0, round: 0 };
-        let recall = node.recall(request, self.broken, at);
+        let node = &self.nodes[&me];
         let write = self.events[id].is_write.then(|| Write {
             id: id as u64,
-            is_repeated: first_sent < at,
+            is_repeated: number != 0,
             actor: Actor::new(me.0, node.start),
             // Clocks differ.
             now: u64::from(me.0) * 100 + at as u64,
@@ -260,38 +284,64 @@ impl World {
             value: Some(Bytes::copy_from_slice(&(id as u32 + 1).to_le_bytes())),
             content_type: None,
         });
-        let coordinator = Coordinator { me, away: BTreeSet::new() };
-        let (slot, own) = (slot(&node.layout).clone(), node.record.clone());
-        let operation = Operation::new(coordinator, slot, Consistency::Quorum, own, write, recall);
+        let coordinator = Coordinator { me, away: [NodeNumber(self.random.random_range(0..2 * NODES))].into() };
+        let operation = Operation::new(coordinator, slot(&node.layout).clone(), Consistency::Quorum, write);
         self.attempts += 1;
         self.last.insert(id, self.attempts);
-        self.running.insert(self.attempts, Running { id, coordinator: me, operation, moved: false, first_sent });
+        self.running
+            .insert(self.attempts, Running { id, coordinator: me, operation, moved: false, first_sent, number });
         self.drive(self.attempts, at);
     }
 
     /// The client sends the operation to another owner, if there is enough time.
     fn repeat(&mut self, id: usize, first_sent: usize, at: usize) {
         if at - first_sent < MINUTE {
-            self.start(id, at, first_sent);
+            self.start(id, at, first_sent, self.attempts + 1);
+        }
+    }
+
+    /// An attempt has failed, and the client tries again.
+    fn fail(&mut self, attempt: u32, at: usize) {
+        let Running { id, coordinator, operation, first_sent, number, .. } = self.running.remove(&attempt).unwrap();
+        self.nodes.get_mut(&coordinator).unwrap().start += u32::from(operation.is_in_doubt());
+        match operation.may_apply() {
+            _ if self.last[&id] != attempt || self.random.random_bool(0.1) => {}
+            true => self.repeat(id, first_sent, at),
+            false => self.start(id, at, if number == 0 { at } else { first_sent }, number),
         }
     }
 
     fn drive(&mut self, attempt: u32, at: usize) {
         while let Some(running) = self.running.get_mut(&attempt) {
+            let now = slot(&self.nodes[&running.coordinator].layout);
+            if running.moved && now.epoch > running.operation.epoch() {
+                running.moved = false;
+                if !running.operation.restart(now.clone()) {
+                    return self.fail(attempt, at);
+                }
+            }
             let Some(output) = running.operation.poll() else { return };
             let (me, id, is_write) = (running.coordinator, running.id, self.events[running.id].is_write);
             let (epoch, first_sent) = (running.operation.epoch(), running.first_sent);
-            let request = Request { operation: id, first_sent, attempt, round: running.operation.round() };
+            let request = Request {
+                operation: id,
+                first_sent,
+                attempt,
+                number: running.number,
+                round: running.operation.round(),
+            };
             match output {
-                Output::Read(to) => {
-                    self.send(at, (me, to), epoch, Message::Read { request });
+                // Other owners may have voted in an earlier epoch.
+                Output::Vote(to) if to == me && first_sent < self.nodes[&me].epoch_since => {
+                    running.operation.handle(me, request.round, Reply::Copy(Record::default(), Recall::Unsure));
                 }
-                Output::Store(..) if self.broken == Broken::WriteBack && !is_write => {
-                    let known = self.nodes[&me].record.clone();
-                    self.finish(attempt, at, Some(&known));
+                Output::Read(to) | Output::Vote(to) => {
+                    self.send(at, (me, to), epoch, Message::Read { request, votes: output == Output::Vote(to) });
+                }
+                Output::Store(_, record) if self.broken == Broken::WriteBack && !is_write => {
+                    self.finish(attempt, at, &record);
                 }
                 Output::Offer(to, record) => {
-                    self.nodes.get_mut(&me).unwrap().recent.note_write(id as u64, None, time(at));
                     let record = Record::clone(&record);
                     self.send(at, (me, to), epoch, Message::Store { request, record, is_offer: true });
                 }
@@ -301,31 +351,19 @@ impl World {
                     let record = Record::clone(&record);
                     self.send(at, (me, to), epoch, Message::Store { request, record, is_offer: false });
                 }
-                Output::End(Ok(answer)) => {
-                    if is_write {
-                        let last = answer.record.vector().last();
-                        self.nodes.get_mut(&me).unwrap().recent.note_write(id as u64, last, time(at));
-                    }
-                    self.finish(attempt, at, Some(&answer.record));
-                }
+                Output::End(Ok(answer)) => self.finish(attempt, at, &answer.record),
                 Output::End(Err(Failure::Moved)) => running.moved = true,
-                Output::End(Err(failure)) => {
-                    if running.operation.may_have_lost_a_write() {
-                        self.nodes.get_mut(&me).unwrap().start += 1;
-                    }
-                    self.finish(attempt, at, None);
-                    if !matches!(failure, Failure::TooManySiblings(_)) && self.last[&id] == attempt {
-                        self.repeat(id, first_sent, at);
-                    }
-                }
+                Output::End(Err(_)) => self.fail(attempt, at),
             }
         }
     }
 
-    fn finish(&mut self, attempt: u32, at: usize, record: Option<&Record>) {
+    fn finish(&mut self, attempt: u32, at: usize, record: &Record) {
         let Some(Running { id, .. }) = self.running.remove(&attempt) else { return };
         let event = &mut self.events[id];
-        let Some(record) = record.filter(|_| self.last[&id] == attempt) else { return };
+        if self.last[&id] != attempt {
+            return;
+        }
         event.ended = Some(at);
         if !event.is_write {
             let latest = record.versions().first().and_then(|version| version.value.as_ref());
@@ -370,13 +408,13 @@ impl World {
                 self.send(at, (to, from), epoch, Message::Copied { record });
             }
             Message::Copy => {}
-            Message::Read { request } => {
-                let recall = node.recall(request, self.broken, at);
+            Message::Read { request, votes } => {
+                let recall = node.recall(request, votes && in_step, self.broken, at);
                 let reply = if in_step { Reply::Copy(node.record.clone(), recall) } else { Reply::Later };
                 self.send(at, (to, from), epoch, Message::Reply { request, reply });
             }
             Message::Store { request, record, is_offer } => {
-                let recall = node.recall(request, self.broken, at);
+                let recall = node.recall(request, false, self.broken, at);
                 let covers = record.vector().covers_all(node.record.vector()) || self.broken == Broken::Offer;
                 let reply = if !in_step {
                     Reply::Later
@@ -384,6 +422,9 @@ impl World {
                     Reply::Copy(node.record.clone(), recall)
                 } else {
                     node.merge(&record, at);
+                    for version in record.versions() {
+                        self.versions.entry(version.write).or_default().insert(version.dot);
+                    }
                     Reply::Stored
                 };
                 self.send(at, (to, from), epoch, Message::Reply { request, reply });
@@ -397,24 +438,17 @@ impl World {
         let Some(change) = self.changes.get(node.layout.version as usize) else { return };
         assert!(node.layout.apply(change.clone()));
         let now = slot(&node.layout).clone();
+        if now.epoch == node.layout.version {
+            node.epoch_since = at;
+        }
         if !now.holders().contains(&number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
-            node.record = Record::default();
+            (node.record, node.recent) = (Record::default(), Recent::new(time(at)));
             node.start += 1;
         }
         if now.newcomers().any(|newcomer| newcomer == number) {
-            // It has not seen the writes so far.
-            node.gained = time(at);
             for owner in &now.owners {
                 self.send(at, (number, *owner), now.epoch, Message::Copy);
-            }
-        }
-        for running in self.running.values_mut().filter(|running| running.coordinator == number && running.moved) {
-            running.moved = false;
-            if now.holders().contains(&number) {
-                running.operation.restart(now.clone());
-            } else {
-                running.operation.give_up();
             }
         }
     }
@@ -426,8 +460,8 @@ impl World {
         node.recent = Recent::new(time(at));
         let lost = self.network.extract_if(.., |sent| sent.to == number).collect::<Vec<_>>();
         for Sent { from, epoch, message, .. } in lost {
-            if let Message::Read { request } | Message::Store { request, .. } = message {
-                self.send(at, (number, from), epoch, Message::Reply { request, reply: Reply::Failed });
+            if let Message::Read { request, .. } | Message::Store { request, .. } = message {
+                self.send(at, (number, from), epoch, self.lost(request));
             }
         }
         let lost: Vec<u32> = self
@@ -449,14 +483,13 @@ impl World {
         let attempts: Vec<u32> = self.running.keys().copied().collect();
         let Some(attempt) = attempts.choose(&mut self.random) else { return };
         let Some(running) = self.running.get_mut(attempt) else { return };
-        // While a slot moves, an owner that is slow, and has not failed, could apply its write a second time.
-        let moves = self.nodes.values().any(|node| slot(&node.layout).next.is_some());
-        match !moves && self.last[&running.id] == *attempt && self.random.random_bool(0.5) {
-            true => {
+        match self.random.random_range(0..3) {
+            0 if self.last[&running.id] == *attempt => {
                 let (id, first_sent) = (running.id, running.first_sent);
                 self.repeat(id, first_sent, at);
             }
-            false => running.operation.give_up(),
+            1 => running.operation.hurry(),
+            _ => running.operation.give_up(),
         }
     }
 
@@ -473,7 +506,7 @@ impl World {
                     self.wanted = members.map(|id| (Uuid::from_u128(*id), String::new())).collect();
                 }
                 113..115 => self.restart(node, at),
-                115..120 => self.lose_patience(at),
+                115..150 => self.lose_patience(at),
                 _ => self.deliver(at),
             }
             let running: Vec<u32> = self.running.keys().copied().collect();
@@ -514,7 +547,7 @@ fn first_failure(seeds: std::ops::Range<u64>, broken: Broken) -> (Option<u64>, u
         moves +=
             world.changes.iter().filter(|change| change.slots.iter().any(|(_, slot)| slot.next.is_none())).count() - 1;
         answered += world.events.iter().filter(|event| event.ended.is_some()).count();
-        if !is_linearizable(&world.events) {
+        if !is_linearizable(&world.events) || world.versions.values().any(|dots| dots.len() > 1) {
             return (Some(seed), moves, answered);
         }
     }
@@ -525,13 +558,15 @@ fn first_failure(seeds: std::ops::Range<u64>, broken: Broken) -> (Option<u64>, u
 fn reads_and_writes_are_linearizable_while_the_slot_moves() {
     let seeds = std::env::var("MUSTER_SEEDS").map_or(1000, |seeds| seeds.parse().unwrap());
     let (failed, moves, answered) = first_failure(0..seeds, Broken::Nothing);
-    assert_eq!(failed, None, "the seed of a schedule that is not linearizable");
+    assert_eq!(failed, None, "the seed of a schedule that breaks a promise");
     assert!(moves as u64 > seeds && answered as u64 > 6 * seeds, "{moves} moves, {answered} answers");
 }
 
 #[test]
 fn each_broken_rule_is_noticed() {
-    for broken in [Broken::Epochs, Broken::Fill, Broken::WriteBack, Broken::Recall, Broken::Offer] {
+    for broken in
+        [Broken::Epochs, Broken::Fill, Broken::WriteBack, Broken::Recall, Broken::Offer, Broken::Votes, Broken::Doubt]
+    {
         assert!(first_failure(0..20_000, broken).0.is_some(), "{broken:?}");
     }
 }

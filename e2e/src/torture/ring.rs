@@ -89,7 +89,7 @@ pub fn text(version: &Version) -> Option<String> {
 /// # Panics
 /// When the format of a record has changed.
 pub fn record(vector: &VersionVector, versions: &[Version]) -> Record {
-    let record = serde_json::json!({ "vector": vector, "versions": versions, "repeated": {} });
+    let record = serde_json::json!({ "vector": vector, "versions": versions });
     serde_json::from_value(record).expect("the fields of a record")
 }
 

@@ -123,6 +123,11 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value = "64MiB", value_parser = value::mebibyte)]
     pub cache_size: Size,
 
+    /// How much data of the ring this node moves or repairs in a second, at least 1MiB. 16MiB by default: that leaves most
+    /// of a gigabit network to requests.
+    #[arg(long, env = "MUSTER_RING_RATE", value_name = "SIZE", default_value = "16MiB", value_parser = value::mebibyte)]
+    pub ring_rate: Size,
+
     /// How much log is written before the next snapshot, at least 1MiB and one value. 64MiB by default: replaying that
     /// much after a crash takes about a second.
     #[arg(long, env = "MUSTER_SNAPSHOT_EVERY", value_name = "SIZE", default_value = "64MiB",

@@ -265,7 +265,7 @@ impl ClusterView {
     }
 
     /// Whether a replica has acknowledged a heartbeat lately; only on the leader.
-    pub(super) fn reached(&self, id: Uuid) -> bool {
+    pub(crate) fn reached(&self, id: Uuid) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let heartbeat = metrics.heartbeat.as_ref().and_then(|all| all.get(&NodeId(id)).copied().flatten());

@@ -1,267 +1,275 @@
 //! Carries out a client's request as an owner of the key, see [`muster_ring::operation`].
 
-use std::collections::BTreeSet;
-use std::future::ready;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use muster_ring::operation::{Answer, Failure};
+use futures_util::FutureExt;
+use muster_ring::operation::Failure;
 use muster_ring::recent::LONGEST_REQUEST;
-use muster_ring::{Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Write};
-use tokio::time::{Instant, timeout_at};
+use muster_ring::{Attempt, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Write};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ANSWER;
-use super::service::{Ring, is_in_epoch};
-use super::wire::{Found, RingAnswer, RingCall, RingError, RingRequest};
-use crate::storage::ring::{RingKey, RingStore};
-use crate::storage::state::StateError;
+use super::service::Ring;
+use super::wire::{Found, RingAnswer, RingCall, RingError, RingRequest, Try};
+use crate::peers::rpc::{Pending, RpcError};
+use crate::storage::ring::{Merging, RingKey, RingStore};
 
-/// 30 ms: if an owner takes longer to answer a read, the others are asked as well. It may have just failed.
+/// 30 ms: if an owner takes longer to answer, the others are asked as well. It may have just failed.
 const USUAL: Duration = Duration::from_millis(30);
 
 /// An operation that this node carries out. It also ends early, when the connection of the client or of the node that has
 /// forwarded it is lost.
 struct Running<'a> {
     ring: &'a Ring,
+    store: Arc<RingStore>,
+    layout: Arc<Layout>,
+    /// That of the first layout. The copies were read after it.
+    horizon: u64,
+    me: NodeNumber,
+    key: RingKey,
+    /// `None`: a read. Its age is that at `began`.
+    attempt: Option<Attempt>,
+    began: Instant,
     operation: Operation,
+    /// Requests to other owners that are under way.
+    asked: Vec<Asked>,
+    /// This node's own copy on its way to the disk: the round, and the reply afterwards.
+    storing: Option<(Merging, u32, Reply)>,
+    /// The reasons that owners gave for a failure.
+    reasons: Vec<(NodeNumber, String)>,
 }
 
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        if self.operation.may_have_lost_a_write() {
-            self.ring.become_another_actor();
-        }
-    }
+struct Asked {
+    owner: NodeNumber,
+    round: u32,
+    has_copy: bool,
+    answer: Pending<RingCall>,
 }
 
 impl Ring {
-    /// Reads or writes a key. [`RingError::NotOwner`]: this node has no copy of it, and has done nothing.
-    pub(super) async fn coordinate(&self, request: RingRequest) -> Result<Found, RingError> {
+    /// Reads or writes a key. [`RingError::NotOwner`] and [`RingError::Moved`]: this node has done nothing.
+    pub(super) async fn coordinate(&self, request: RingRequest, this_try: Try) -> Result<Found, RingError> {
         let RingRequest { key, change, consistency, timeout } = request;
-        let received = Instant::now();
-        let deadline = received + timeout.min(LONGEST_REQUEST);
-        let late = || RingError::TooFew("other writes to this key took too long".to_owned());
-        if self.is_full() && change.as_ref().is_some_and(|change| change.value.is_some()) {
-            return Err(RingError::NotReady("the disk of an owner is full".to_owned()));
+        let began = Instant::now();
+        let deadline = began + timeout.min(LONGEST_REQUEST);
+        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.is_full() {
+            return Err(RingError::NotReady(format!("the disk of {} is full", self.view.name(self.me))));
         }
+        if self.layout.borrow().number(self.me).is_none() {
+            return Err(RingError::NotOwner);
+        }
+        let late = |why: &str| RingError::TooFew(format!("{why} took too long"));
+        let store = timeout_at(deadline, self.store()).await.map_err(|_| late("opening the files of the ring"))?;
+        let (store, key) = (store.map_err(|error| RingError::Storage(error.0))?, self.ring_key(&key));
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
         let _writing = match &change {
-            Some(_) => timeout_at(deadline, self.lock(&key)).await.map_err(|_| late())?,
+            Some(_) => Some(
+                timeout_at(deadline, self.actors.lock(key.hash()))
+                    .await
+                    .map_err(|_| late("other writes to this key"))?,
+            ),
             None => None,
         };
-        let storage = |error: StateError| RingError::Storage(error.0);
-        let mut layout = self.layout();
-        let slot = layout.slots.get(layout.slot_of(layout.hash(&key))).cloned().ok_or(RingError::NotOwner)?;
-        let me = layout.number(self.me).filter(|me| slot.holders().contains(me)).ok_or(RingError::NotOwner)?;
-        let horizon = layout.horizon;
-        let store = self.store().await.map_err(storage)?;
-        let sent_before = change.as_ref().and_then(|change| change.sent_before);
-        let id = change.as_ref().map(|change| change.id);
-        // A repeated write grows older while it waits here.
-        let sent = || {
-            let age = sent_before.map_or(Duration::ZERO, |before| before.saturating_add(received.elapsed()));
-            id.map(|id| (id, age))
-        };
-        let (own, recall) = match sent() {
-            Some(write) => store.latest_before(&self.ring_key(&key), write).map_err(storage)?,
-            // A read asks this node like the others.
-            None => (Record::default(), Recall::New),
-        };
+        let layout = self.layout();
+        let (me, slot) = (store.number, layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone());
+        if !slot.readers().contains(&me) {
+            return Err(RingError::NotOwner);
+        }
+        // The write may be late, and its sender may have had it applied by earlier owners.
+        if change.is_some() && slot.epoch > this_try.version {
+            return Err(RingError::Moved(layout.version));
+        }
+        let attempt = change.as_ref().map(|change| Attempt {
+            write: change.id,
+            number: this_try.attempt,
+            age: change.sent_before.unwrap_or_default(),
+        });
         let write = change.map(|change| Write {
             id: change.id,
             is_repeated: change.sent_before.is_some(),
-            actor: self.actor(me),
+            actor: self.actors.of(me, key.hash()),
             now: self.timestamp(&layout),
             seen: change.seen,
             value: change.value,
             content_type: change.content_type,
         });
         let is_away = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| !self.is_alive(member.id));
-        let coordinator = Coordinator { me, away: slot.holders().into_iter().filter(is_away).collect() };
-        let operation = Operation::new(coordinator, slot, consistency, own, write, recall);
-        let mut running = Running { ring: self, operation };
-        let operation = &mut running.operation;
-        let mut ask_the_rest = Some(received + USUAL);
-        let mut replies = FuturesUnordered::<BoxFuture<'static, (NodeNumber, u32, Reply)>>::new();
+        let coordinator = Coordinator { me, away: slot.readers().iter().copied().filter(is_away).collect() };
+        let operation = Operation::new(coordinator, slot, consistency, write);
+        let (horizon, asked, storing, reasons) = (layout.horizon, Vec::new(), None, Vec::new());
+        Running { ring: self, store, layout, horizon, me, key, attempt, began, operation, asked, storing, reasons }
+            .run(deadline)
+            .await
+    }
+}
+
+impl Running<'_> {
+    async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
+        let mut until = deadline.min(self.began + USUAL);
         loop {
-            while let Some(output) = operation.poll() {
-                let (epoch, round) = (operation.epoch(), operation.round());
-                let (to, reply) = match output {
-                    #[cfg(simulated)]
-                    Output::Store(_, record) if !operation.may_apply() && !super::simulated::writes_back() => {
-                        return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
-                    }
-                    Output::Read(to) if to == me => (to, self.read_own(&store, &key, epoch, sent())),
-                    Output::Store(to, record) if to == me => {
-                        (to, self.store_own(&store, me, &key, epoch, horizon, &record))
-                    }
-                    Output::Read(to) => {
-                        (to, self.ask(&layout, to, RingCall::Read { epoch, key: key.clone(), write: sent() }))
-                    }
-                    Output::Offer(to, record) => {
-                        id.inspect(|id| store.note_write(*id, None));
-                        let (key, record, offered) = (key.clone(), Record::clone(&record), sent());
-                        (to, self.ask(&layout, to, RingCall::Store { horizon, epoch, key, record, offered }))
-                    }
-                    Output::Store(to, record) => {
-                        let (key, record) = (key.clone(), Record::clone(&record));
-                        (to, self.ask(&layout, to, RingCall::Store { horizon, epoch, key, record, offered: None }))
-                    }
-                    Output::End(Err(Failure::Moved)) => {
-                        layout = self.later_layout(&key, epoch, deadline).await;
-                        let slot =
-                            layout.slots.get(layout.slot_of(layout.hash(&key))).filter(|slot| slot.epoch > epoch);
-                        match slot.filter(|slot| slot.holders().contains(&me)) {
-                            Some(slot) => {
-                                operation.restart(slot.clone());
-                                ask_the_rest = Some(Instant::now() + USUAL);
-                            }
-                            None if operation.may_apply() => {
-                                return Err(RingError::Unknown("the key has moved to other owners".to_owned()));
-                            }
-                            None => return Err(RingError::NotOwner),
-                        }
-                        continue;
-                    }
-                    Output::End(result) => {
-                        if let (Some(id), Ok(answer)) = (id, &result) {
-                            store.note_write(id, Some(&answer.record));
-                        }
-                        // Owners that have not answered yet still get their copies. One may have refused the offer that
-                        // another has taken.
-                        let (hints, is_written) = (self.hints.clone(), id.is_some() && result.is_ok());
-                        tokio::spawn(async move {
-                            while let Some((from, _, reply)) = replies.next().await {
-                                if is_written && from != me && matches!(reply, Reply::Copy(..)) {
-                                    hints.note(from, &key);
-                                }
-                            }
-                        });
-                        let found = |answer: Answer| Found {
-                            copies: answer.copies,
-                            owners: layout.copies.min(layout.candidates().len()),
-                            record: Arc::unwrap_or_clone(answer.record),
-                        };
-                        return result.map(found).map_err(|failure| self.explain(failure, &layout));
-                    }
-                };
-                replies.push(Box::pin(reply.map(move |reply| (to, round, reply))));
-            }
-            let until = ask_the_rest.unwrap_or(deadline).min(deadline);
-            match timeout_at(until, replies.next()).await {
-                // This node was paused. Another owner may carry the request out by now.
-                _ if Instant::now() >= deadline => operation.give_up(),
-                Ok(Some((from, round, reply))) => operation.handle(from, round, reply),
-                Ok(None) => operation.give_up(),
-                Err(_) => {
-                    operation.ask_the_rest();
-                    ask_the_rest = None;
+            match self.operation.poll() {
+                #[cfg(simulated)]
+                Some(Output::Store(_, record)) if self.attempt.is_none() && !super::simulated::writes_back() => {
+                    return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }
+                Some(Output::Read(owner)) => self.read(owner, false),
+                Some(Output::Vote(owner)) => self.read(owner, true),
+                Some(Output::Offer(owner, record)) => self.send_copy(owner, &record, self.attempt()),
+                Some(Output::Store(owner, record)) if owner == self.me => self.store_own(&record),
+                Some(Output::Store(owner, record)) => self.send_copy(owner, &record, None),
+                Some(Output::End(Ok(answer))) => {
+                    let owners = self.layout.slot(self.key.hash()).map_or(0, |slot| slot.readers().len());
+                    let copies = answer.copies.min(owners);
+                    return Ok(Found { record: Arc::unwrap_or_clone(answer.record), copies, owners });
+                }
+                Some(Output::End(Err(failure))) => {
+                    if failure != Failure::Moved || !self.follow_the_move(deadline).await {
+                        return Err(self.explain(failure));
+                    }
+                }
+                None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
+                    // This node may have been paused. Another owner may carry the request out by now.
+                    _ if Instant::now() >= deadline => self.operation.give_up(),
+                    Ok((owner, round, reply)) => self.operation.handle(owner, round, reply),
+                    Err(_) => {
+                        self.operation.hurry();
+                        until = deadline;
+                    }
+                },
             }
         }
     }
 
-    /// This node's own copy, if it is still in this epoch.
-    fn read_own(
-        &self,
-        store: &Arc<RingStore>,
-        key: &[u8],
-        epoch: u64,
-        write: Option<(u64, Duration)>,
-    ) -> BoxFuture<'static, Reply> {
-        let (store, key, layout) = (store.clone(), self.ring_key(key), self.layout.clone());
-        let reply = async move {
-            let copy = store.copy(&key, write).await;
-            match copy {
-                _ if !is_in_epoch(&layout.borrow(), key.key(), epoch) => Reply::Later,
-                Ok((record, recall)) => Reply::Copy(record, recall),
-                Err(_) => Reply::Failed,
-            }
+    /// A write grows older while it waits here.
+    fn attempt(&self) -> Option<Attempt> {
+        self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
+    }
+
+    fn read(&mut self, owner: NodeNumber, votes: bool) {
+        let (epoch, attempt) = (self.operation.epoch(), self.attempt());
+        if owner != self.me {
+            return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes });
+        }
+        // An earlier attempt may have the votes of owners that this one does not ask.
+        let spans_a_move = |attempt: Attempt| attempt.number != 0 && self.ring.layouts.used_before(attempt.age) < epoch;
+        let answer = match votes && attempt.is_some_and(spans_a_move) {
+            true => RingAnswer::Copy(Record::default(), Recall::Unsure),
+            false => self.ring.own_copy(&self.store, epoch, &self.key, attempt, votes),
         };
-        reply.boxed()
+        let reply = self.reply(owner, Ok(answer));
+        self.operation.handle(owner, self.operation.round(), reply);
+    }
+
+    fn send_copy(&mut self, owner: NodeNumber, record: &Record, offered: Option<Attempt>) {
+        let (horizon, epoch, key) = (self.horizon, self.operation.epoch(), self.key.name());
+        self.send(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
+    }
+
+    fn send(&mut self, owner: NodeNumber, call: RingCall) {
+        let id = self.layout.members.get(&owner).map(|member| member.id).unwrap_or_default();
+        let (round, has_copy) = (self.operation.round(), matches!(call, RingCall::Store { .. }));
+        self.asked.push(Asked { owner, round, has_copy, answer: self.ring.calls.send(id, call) });
     }
 
     /// Merges a copy into this node's own, in any epoch in which it holds the slot: the next write has to know it.
-    fn store_own(
-        &self,
-        store: &RingStore,
-        me: NodeNumber,
-        key: &[u8],
-        epoch: u64,
-        horizon: u64,
-        record: &Record,
-    ) -> BoxFuture<'static, Reply> {
-        let layout = self.layout.borrow();
-        let hash = layout.hash(key);
-        let slot = layout.slots.get(layout.slot_of(hash)).filter(|slot| slot.holders().contains(&me));
-        let is_in_epoch = slot.map(|slot| slot.epoch == epoch);
-        let may_store = is_in_epoch.is_some() && !record.may_be_deleted(horizon, layout.horizon);
-        let storing = if may_store { store.take(RingKey::new(hash, key), record, None).ok().flatten() } else { None };
-        let Some(storing) = storing else {
-            // Another owner may have this write, and this node does not know it.
-            self.become_another_actor();
-            return ready(is_in_epoch.map_or(Reply::Later, |_| Reply::Failed)).boxed();
-        };
-        drop(layout);
-        let reply = async move {
-            match storing.await {
-                Ok(()) if is_in_epoch == Some(true) => Reply::Stored,
-                Ok(()) => Reply::Later,
-                Err(_) => Reply::Failed,
+    fn store_own(&mut self, record: &Record) {
+        let (layout, round) = (self.ring.layout.borrow(), self.operation.round());
+        let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
+        let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
+        let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
+        match may_store.then(|| self.store.merge(self.key.clone(), record)) {
+            Some(Ok(merging)) => {
+                self.storing = Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::Later }));
             }
-        };
-        reply.boxed()
+            Some(Err(_)) | None => {
+                // Another owner may have this write, and this node does not know it.
+                self.ring.actors.replace(self.key.hash());
+                self.operation.handle(self.me, round, if is_in_epoch { Reply::Failed } else { Reply::Later });
+            }
+        }
     }
 
-    /// Asks another owner. Notes the key if the owner does not store a copy.
-    pub(super) fn ask(&self, layout: &Layout, to: NodeNumber, call: RingCall) -> BoxFuture<'static, Reply> {
-        let Some(id) = layout.members.get(&to).map(|member| member.id) else { return ready(Reply::Failed).boxed() };
-        let (calls, hints) = (self.calls.clone(), self.hints.clone());
-        let stored = if let RingCall::Store { key, .. } = &call { Some(key.clone()) } else { None };
-        let reply = async move {
-            match calls.call(id, call, ANSWER).await {
-                Ok(RingAnswer::Copy(record, recall)) => Reply::Copy(record, recall),
-                Ok(RingAnswer::Stored) => Reply::Stored,
-                Ok(RingAnswer::Later) => Reply::Later,
-                other => {
-                    log::debug!("{id} did not take part in a request: {other:?}");
-                    if let Some(key) = stored {
-                        hints.note(to, &key);
-                    }
-                    Reply::Failed
+    /// The next reply, with its owner and its round.
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<(NodeNumber, u32, Reply)> {
+        for at in 0..self.asked.len() {
+            if let Poll::Ready(answer) = self.asked[at].answer.poll_unpin(context) {
+                let Asked { owner, round, has_copy, .. } = self.asked.swap_remove(at);
+                let reply = self.reply(owner, answer);
+                if has_copy && !matches!(reply, Reply::Stored | Reply::Copy(..)) {
+                    self.ring.hints.note(owner, self.key.key());
                 }
+                return Poll::Ready((owner, round, reply));
             }
-        };
-        reply.boxed()
+        }
+        let stored = self.storing.as_mut().map(|(merging, ..)| merging.poll_unpin(context));
+        if let Some(Poll::Ready(stored)) = stored
+            && let Some((_, round, reply)) = self.storing.take()
+        {
+            return Poll::Ready((self.me, round, stored.map_or(Reply::Lost, |()| reply)));
+        }
+        Poll::Pending
     }
 
-    /// Waits until this node knows a later step of the key's slot.
-    async fn later_layout(&self, key: &[u8], epoch: u64, deadline: Instant) -> Arc<Layout> {
-        let mut layout = self.layout.clone();
-        let hash = layout.borrow().hash(key);
-        let is_later =
-            |layout: &Arc<Layout>| layout.slots.get(layout.slot_of(hash)).is_some_and(|slot| slot.epoch > epoch);
-        let _: Result<_, _> = timeout_at(deadline, layout.wait_for(is_later)).await;
-        self.layout()
+    fn reply(&mut self, owner: NodeNumber, answer: Result<RingAnswer, RpcError>) -> Reply {
+        match answer {
+            Ok(RingAnswer::Copy(record, recall)) => Reply::Copy(record, recall),
+            Ok(RingAnswer::Stored) => Reply::Stored,
+            Ok(RingAnswer::Later) => Reply::Later,
+            Ok(RingAnswer::Failed(why)) => {
+                self.reasons.push((owner, why));
+                Reply::Failed
+            }
+            Err(RpcError::Unsent(_) | RpcError::Overloaded) => Reply::Failed,
+            Ok(_) | Err(RpcError::Lost(_)) => Reply::Lost,
+        }
     }
 
-    fn explain(&self, failure: Failure, layout: &Layout) -> RingError {
-        let names = |nodes: BTreeSet<NodeNumber>| {
-            nodes.iter().map(|node| self.name(layout, *node)).collect::<Vec<_>>().join(", ")
+    /// Waits until this node knows a later step of the key's slot. Returns whether the operation continues in it.
+    async fn follow_the_move(&mut self, deadline: Instant) -> bool {
+        let (mut layout, hash, epoch) = (self.ring.layout.clone(), self.key.hash(), self.operation.epoch());
+        let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_in_epoch(hash, epoch)));
+        let has_moved = matches!(has_moved.await, Ok(Ok(_)));
+        self.layout = self.ring.layout();
+        has_moved && self.layout.slot(hash).is_some_and(|slot| self.operation.restart(slot.clone()))
+    }
+
+    fn explain(&self, failure: Failure) -> RingError {
+        let name = |node: &NodeNumber| {
+            let reason = self.reasons.iter().find(|(owner, _)| owner == node);
+            self.ring.name(&self.layout, *node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
         };
-        match failure {
-            Failure::TooFew { missing, may_apply } => {
-                let why = format!("too few owners of the key have answered; missing: {}", names(missing));
-                if may_apply { RingError::Unknown(why) } else { RingError::TooFew(why) }
+        let error = match failure {
+            Failure::TooFew(missing) => {
+                let missing = missing.iter().map(name).collect::<Vec<_>>().join(", ");
+                RingError::TooFew(format!("too few owners of the key have answered; missing: {missing}"))
             }
             Failure::Unsure => {
-                RingError::Unknown("an owner of the key has restarted since the write was first sent".to_owned())
+                RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
             }
-            Failure::Moved => RingError::NotOwner,
+            Failure::Moved => RingError::Moved(self.layout.version),
             Failure::TooManySiblings(record) => RingError::TooManySiblings { context: record.vector().to_context() },
+        };
+        if self.operation.may_apply() { RingError::Unknown(error.to_string()) } else { error }
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        if self.operation.is_in_doubt() {
+            self.ring.actors.replace(self.key.hash());
+            return;
+        }
+        // Owners that have not answered yet still get their copies. One may refuse the offer that another has taken.
+        for Asked { owner, answer, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
+            let (hints, key) = (self.ring.hints.clone(), self.key.name());
+            self.ring.runtime.spawn(async move {
+                if !matches!(timeout(ANSWER, answer).await, Ok(Ok(RingAnswer::Stored))) {
+                    hints.note(owner, &key);
+                }
+            });
         }
     }
 }

@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_cluster::world;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::service::Ring;
 use super::wire::{Found, RingError};
@@ -20,21 +18,19 @@ const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not
 pub(super) struct Figures {
     outcomes: [AtomicU64; OUTCOMES.len()],
     exchanged: AtomicU64,
-    /// The version of the latest layout, and when this node first saw it.
-    latest: Mutex<(u64, Instant)>,
 }
 
 impl Figures {
     pub(super) fn new() -> Self {
         let outcomes = std::array::from_fn(|_| AtomicU64::new(0));
-        Self { outcomes, exchanged: AtomicU64::new(0), latest: Mutex::new((0, Instant::now())) }
+        Self { outcomes, exchanged: AtomicU64::new(0) }
     }
 
     /// Counts a client's request that has ended.
     pub(super) fn answered(&self, result: &Result<Found, RingError>) {
         let outcome = match result {
             Ok(_) => 0,
-            Err(RingError::TooFew(_) | RingError::NotOwner) => 1,
+            Err(RingError::TooFew(_) | RingError::NotOwner | RingError::Moved(_)) => 1,
             Err(RingError::Unknown(_)) => 2,
             Err(RingError::TooManySiblings { .. }) => 3,
             Err(RingError::NotReady(_)) => 4,
@@ -47,20 +43,12 @@ impl Figures {
     pub(super) fn exchanged(&self, records: usize) {
         self.exchanged.fetch_add(records as u64, Ordering::Relaxed);
     }
-
-    /// Notes when the layout changes.
-    pub(super) fn see(&self, version: u64) {
-        let mut latest = self.latest.lock();
-        if latest.0 != version {
-            *latest = (version, Instant::now());
-        }
-    }
 }
 
 impl Ring {
     /// How long this node has seen no new layout.
     pub(crate) fn unchanged_for(&self) -> Duration {
-        self.figures.latest.lock().1.elapsed()
+        self.layouts.unchanged_for()
     }
 
     /// The age of the oldest delete that this node keeps.

@@ -16,12 +16,15 @@ use uuid::Uuid;
 
 use super::ANSWER;
 use super::service::Ring;
+use super::throttle::{LEAST, cost};
 use super::wire::{RingAnswer, RingCall};
-use crate::storage::ring::RingKey;
+use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
 
 /// The pause after a failure, for example while an owner is away.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a page may take. It waits for the rate of its sender, behind those of all other new owners.
+const PAGE_ANSWER: Duration = Duration::from_secs(600);
 /// Slots that are moved at once.
 const SLOTS: usize = 16;
 /// Records of a slot that are sent to an owner at once. Only a thousand requests may wait for a peer.
@@ -38,9 +41,15 @@ pub(super) async fn run(ring: Arc<Ring>) {
             }
             continue;
         };
+        // A request that opens the files may be cancelled before that is done.
+        if now.slots.iter().any(|slot| slot.is_held_by(me))
+            && let Err(error) = ring.store().await
+        {
+            log::warn!("the records of the ring cannot be opened: {error}");
+        }
         ring.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
         // Others may have deleted what a forgotten member still has.
-        let is_forgotten = now.members.get(&me).is_some_and(|member| member.settled == NO_DATA);
+        let hands_off = now.members.get(&me).is_some_and(|member| member.settled != NO_DATA) && ring.has_store();
         let mut complete = true;
         // The new owners come first: a move waits for them.
         for fills in [true, false] {
@@ -50,7 +59,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
                     (true, Some(Move { step: Step::Fill, .. })) if slot.newcomers().any(|node| node == me) => {
                         moves.push(fill(&ring, &now, at, slot).boxed());
                     }
-                    (false, None) if !is_forgotten && !slot.owners.contains(&me) => {
+                    (false, _) if hands_off && !slot.is_held_by(me) => {
                         moves.push(hand_off(&ring, &now, at, slot).boxed());
                     }
                     _ => {}
@@ -64,6 +73,8 @@ pub(super) async fn run(ring: Arc<Ring>) {
                 });
             }
         }
+        // While slots move, more removals follow.
+        complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
         // A crash must not bring back what others may delete from now on.
         if complete && let Err(error) = ring.keep_removals().await {
             log::warn!("the records that were handed off cannot be removed for good: {error}");
@@ -88,13 +99,16 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
     if ring.filled.lock().contains(&(at, slot.epoch)) {
         return Ok(true);
     }
-    ring.store().await?.gain(layout.hashes(at));
     let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| id(layout, *owner)).collect();
+    // Usually only the first one sends records, so each is the first for some slots.
+    let first = at % owners.len().max(1);
+    owners.rotate_left(first);
     owners.sort_by_key(|owner| !ring.is_alive(*owner));
     let mut copied = 0;
     for owner in owners {
-        copied += usize::from(copy_from(ring, owner, at, slot.epoch).await?);
+        copied += usize::from(copy_from(ring, layout, owner, at, slot.epoch).await?);
         if copied >= majority(slot.owners.len()) {
+            ring.store().await?.settle().await?;
             ring.filled.lock().insert((at, slot.epoch));
             return Ok(true);
         }
@@ -102,17 +116,26 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
     Ok(false)
 }
 
-async fn copy_from(ring: &Ring, owner: Uuid, slot: usize, epoch: u64) -> Result<bool, StateError> {
-    let mut after: Option<Bytes> = None;
+/// The digest of all records of a slot; 0: there are none.
+pub(super) fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
+    layout.ranges(slot).try_fold(0, |all, range| Ok(all ^ store.digest(range)?))
+}
+
+async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch: u64) -> Result<bool, StateError> {
+    let (store, mut after) = (ring.store().await?, None);
     loop {
-        let call = RingCall::Page { epoch, slot, after };
-        let Ok(RingAnswer::Page { records, more }) = ring.calls.call(owner, call, ANSWER).await else {
+        let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot)? };
+        let Ok(RingAnswer::Page { records, more }) = ring.calls.call(owner, call, PAGE_ANSWER).await else {
             return Ok(false);
         };
-        if !records.is_empty() {
-            let store = ring.store().await?;
-            let merges = join_all(records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record))).await;
-            merges.into_iter().collect::<Result<(), _>>()?;
+        ring.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
+        // The move may have been called off meanwhile. A full disk must leave room for requests.
+        if !ring.layout().is_in_epoch(layout.hashes(slot).0, epoch) || !records.is_empty() && ring.is_full() {
+            return Ok(false);
+        }
+        let merges = records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record));
+        if let Some(last) = merges.collect::<Result<Vec<_>, _>>()?.pop() {
+            last.await?;
         }
         match records.into_iter().next_back() {
             Some((last, _)) if more => after = Some(last),
@@ -124,23 +147,24 @@ async fn copy_from(ring: &Ring, owner: Uuid, slot: usize, epoch: u64) -> Result<
 /// Removes the records of a slot once every owner has them. Returns false if an owner lacks some, and does not take
 /// them.
 async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
-    if !ring.has_store() {
-        return Ok(true);
-    }
     let store = ring.store().await?;
     for range in layout.ranges(at) {
         // 0: there are no records.
         while store.digest(range)? != 0 {
+            // The next owners would get the records twice.
+            if slot.next.is_some() {
+                return Ok(false);
+            }
             store.settle().await?;
             let records = store.versions(range)?;
-            let given = slot.owners.iter().map(|owner| give(ring, layout, slot.epoch, range, &records, *owner));
-            for has_all in join_all(given).await {
-                if !has_all? {
-                    return Ok(false);
-                }
+            ring.throttle.spend(records.len() * LEAST).await;
+            let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
+            // An owner that has since lost the slot may be handing off its own copy to this node.
+            if join_all(given).await.contains(&false) || !ring.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+                return Ok(false);
             }
             // This node forgets its own writes with them.
-            ring.become_another_actor();
+            ring.actors.replace(range.bounds().0);
             store.remove(records)?;
         }
     }
@@ -152,32 +176,23 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
 async fn give(
     ring: &Ring,
     layout: &Layout,
-    epoch: u64,
     range: HashRange,
     records: &BTreeMap<RingKey, u64>,
     owner: NodeNumber,
-) -> Result<bool, StateError> {
-    let Some(owner) = id(layout, owner).filter(|owner| ring.is_alive(*owner)) else { return Ok(false) };
-    let store = ring.store().await?;
-    let versions = RingCall::Versions { range: range.number, digest: store.digest(range)? };
-    let theirs: BTreeSet<(Bytes, u64)> = match ring.calls.call(owner, versions, ANSWER).await {
+) -> bool {
+    let Some(id) = id(layout, owner).filter(|id| ring.is_alive(*id)) else { return false };
+    let versions =
+        RingCall::Versions { range: range.number, digest: records.values().fold(0, |all, digest| all ^ digest) };
+    let theirs: BTreeSet<(Bytes, u64)> = match ring.calls.call(id, versions, ANSWER).await {
         Ok(RingAnswer::Versions(Some(theirs))) => theirs.into_iter().collect(),
-        Ok(RingAnswer::Versions(None)) => return Ok(true),
-        _ => return Ok(false),
+        Ok(RingAnswer::Versions(None)) => return true,
+        _ => return false,
     };
-    let lacking = records.iter().map(|(key, digest)| (Bytes::copy_from_slice(key.key()), *digest));
-    let lacking: Vec<Bytes> = lacking.filter(|version| !theirs.contains(version)).map(|(key, _)| key).collect();
-    for some in lacking.chunks(AT_ONCE) {
-        let calls = some.iter().map(async |key| {
-            let (horizon, record) = (layout.horizon, store.get(&ring.ring_key(key))?);
-            let call = RingCall::Store { horizon, epoch, key: key.clone(), record, offered: None };
-            Ok::<_, StateError>(matches!(ring.calls.call(owner, call, ANSWER).await, Ok(RingAnswer::Stored)))
-        });
-        for stored in join_all(calls).await {
-            if !stored? {
-                return Ok(false);
-            }
+    let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.name(), **digest)));
+    for some in lacking.collect::<Vec<_>>().chunks(AT_ONCE) {
+        if join_all(some.iter().map(|(key, _)| ring.send_record(owner, key))).await.contains(&false) {
+            return false;
         }
     }
-    Ok(true)
+    true
 }

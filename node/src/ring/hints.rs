@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use muster_ring::{NodeNumber, Reply};
+use muster_ring::NodeNumber;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::service::Ring;
-use super::wire::RingCall;
 
 /// The most keys for one owner. The comparison finds the others.
 const MOST: usize = 100_000;
@@ -64,20 +63,22 @@ impl Ring {
     /// Sends an owner the present records of the keys of which it has missed a write, if it answers.
     pub(super) async fn send_missed(&self, owner: NodeNumber) {
         loop {
-            let layout = self.layout();
-            let is_alive = layout.members.get(&owner).is_some_and(|member| self.is_alive(member.id));
-            let Some(store) = self.store().await.ok().filter(|_| is_alive) else { return };
+            if self.layout().members.get(&owner).is_none_or(|member| !self.is_alive(member.id)) {
+                return;
+            }
             let send = async |key: Bytes| {
                 // It may have given up the key meanwhile.
-                let Some(epoch) = self.epoch_of(&key, owner) else { return Reply::Later };
-                let Ok(record) = store.latest(&self.ring_key(&key)) else { return Reply::Failed };
-                // After a failure, this notes the key again.
-                self.ask(&layout, owner, RingCall::Store { horizon: layout.horizon, epoch, key, record, offered: None })
-                    .await
+                let is_done =
+                    self.epoch_of(&key, owner).is_none() || self.send_record(owner, &self.ring_key(&key)).await;
+                if is_done {
+                    self.figures.exchanged(1)
+                } else {
+                    self.hints.note(owner, &key)
+                }
+                is_done
             };
-            let replies = join_all(self.hints.take_some(owner).into_iter().map(send)).await;
-            self.figures.exchanged(replies.iter().filter(|reply| **reply == Reply::Stored).count());
-            if replies.is_empty() || replies.contains(&Reply::Failed) {
+            let sent = join_all(self.hints.take_some(owner).into_iter().map(send)).await;
+            if sent.is_empty() || sent.contains(&false) {
                 return;
             }
         }

@@ -1,6 +1,6 @@
-//! Follows the layout. While this node leads the log keyspace, it also proposes the next change, as [`plan`] decides.
+//! While this node leads the log keyspace, it proposes the next change of the layout, as [`plan`] decides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use futures_util::future::join_all;
 use muster_ring::layout::NO_DATA;
 use muster_ring::plan::{self, Outlook, Report, Wanted};
 use muster_ring::{Layout, Member, NodeNumber};
-use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
+use uuid::Uuid;
 
 use super::service::Ring;
 use super::wire::{RingAnswer, RingCall};
-use crate::storage::Storage;
+use crate::raft::membership::settings;
 
 /// How often the leader looks for changes of the membership.
 const LOOK: Duration = Duration::from_secs(1);
@@ -26,31 +26,13 @@ const REPORT: Duration = Duration::from_millis(500);
 /// How long a change may take to be committed. The next look shows what became of it.
 const CHANGE: Duration = Duration::from_secs(5);
 
-/// Has this node use each committed layout once no power failure can take it back. Other nodes rely on that: a node
-/// never answers at an earlier step of a move again, or with an earlier horizon.
-pub(super) async fn follow(storage: Arc<Storage>, used: watch::Sender<Arc<Layout>>) {
-    let mut committed = storage.state().layout();
-    loop {
-        let layout = committed.borrow_and_update().clone();
-        let (done, kept) = oneshot::channel();
-        storage.log().keep_committed(Box::new(move |result| drop(done.send(result))));
-        let Ok(Ok(())) = kept.await else {
-            log::debug!("the node stops: its log has failed or is closed");
-            return;
-        };
-        used.send_replace(layout);
-        if committed.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
 /// Runs until the node stops.
 pub(super) async fn run(ring: Arc<Ring>) {
     let mut layout = ring.layout.clone();
     let (mut last, mut asked) = ((0, Wanted::new()), Instant::now());
     // Whether a node has tombstones. Only then do the nodes promise anything, which takes a sync of the disk.
     let mut has_tombstones = false;
+    let mut silent = BTreeMap::new();
     loop {
         let moves = layout.borrow_and_update().slots.iter().any(|slot| slot.next.is_some());
         let changed = timeout(if moves { LOOK_AT_MOVES } else { LOOK }, layout.changed()).await;
@@ -58,11 +40,11 @@ pub(super) async fn run(ring: Arc<Ring>) {
             return;
         }
         let now = layout.borrow().clone();
-        ring.figures.see(now.version);
         if now.version == 0 || !ring.view.leads() {
+            silent.clear();
             continue;
         }
-        let seen = (now.version, ring.wanted());
+        let seen = (now.version, ring.wanted(&dead(&ring, &now, &mut silent)));
         let leaves = |member: &Member| member.left.is_some() && member.settled != NO_DATA && ring.is_alive(member.id);
         if !moves && seen == last && asked.elapsed() < ASK && !now.members.values().any(leaves) {
             continue;
@@ -80,6 +62,16 @@ pub(super) async fn run(ring: Arc<Ring>) {
             log::info!("the layout of the ring was not changed: {error}");
         }
     }
+}
+
+/// The members that this leader has not reached for `replace-after`, or since they lost their slots. `silent` remembers
+/// since when. A new leader starts over, which only delays the moves.
+fn dead(ring: &Ring, layout: &Layout, silent: &mut BTreeMap<Uuid, Instant>) -> BTreeSet<Uuid> {
+    let ids = layout.members.values().map(|member| member.id).filter(|id| *id != ring.me && !ring.view.reached(*id));
+    *silent = ids.map(|id| (id, silent.get(&id).copied().unwrap_or_else(Instant::now))).collect();
+    let replace_after = settings::replace_after(&ring.view.configuration().borrow());
+    let has_left = |id| layout.member(id).is_some_and(|member| member.left.is_some());
+    silent.iter().filter(|(id, since)| since.elapsed() >= replace_after || has_left(**id)).map(|(id, _)| *id).collect()
 }
 
 /// Asks all members that may have data.

@@ -1,28 +1,33 @@
 //! The ring keyspace (`/d`): each key has a few owners, and a majority of them reads and writes it without a leader.
 //!
 //! ```text
-//! request ──> any node ──> an owner, the coordinator ──> the other owners          service, coordinator, replica
+//! request ──> any node ──> an owner, the coordinator ──> the other owners          request, coordinator, replica
 //!
 //! layout: which nodes own a key     committed by the log keyspace                   lead: proposes changes
-//!                                   followed by every node                          fill: copies what it will own
+//!                                   followed by every node                          layouts; fill: moves the records
 //! records that an owner has missed                                                  hints, repair
+//! the rate of moves and repairs                                                     throttle
 //! keys of all nodes, in order                                                       list
 //! counters for `/metrics`                                                           figures
 //! ```
 //!
 //! The rules are in the package `muster-ring`. This folder connects them to the network, the disk and the clock.
 
+mod actors;
 mod coordinator;
 mod figures;
 mod fill;
 mod hints;
+mod layouts;
 mod lead;
 mod list;
 mod repair;
 mod replica;
+mod request;
 mod service;
 #[cfg(simulated)]
 mod simulated;
+mod throttle;
 mod wire;
 
 pub(crate) use list::Keys;

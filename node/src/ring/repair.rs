@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::world::{self, spawn_blocking};
 use muster_ring::layout::NO_DATA;
@@ -23,7 +22,8 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ANSWER;
-use super::service::{Ring, is_in_epoch};
+use super::service::Ring;
+use super::throttle::{LEAST, cost};
 use super::wire::{RingAnswer, RingCall};
 use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
@@ -31,8 +31,6 @@ use crate::storage::state::StateError;
 /// The pause between two rounds, and a random part, so that the nodes do not all compare at once.
 const ROUND_MS: u64 = 7_500;
 const JITTER_MS: u64 = 5_000;
-/// Ranges that are repaired in one round. A node that has missed more goes on in the next one.
-const AT_ONCE: usize = 512;
 /// Records that are exchanged at once. Only a thousand requests may wait for a peer, those of clients included.
 const RECORDS: usize = 128;
 /// Writes that are under way when a round begins have this long to arrive.
@@ -63,10 +61,9 @@ async fn round(ring: &Ring) -> Result<(), StateError> {
     // After a start, this counts the records.
     digests(&store, (0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
     let began = ring.timestamp(&layout);
-    ring.finish_writes().await;
+    ring.actors.finish_writes().await;
     sleep(ARRIVE).await;
-    let mut is_complete = ring.handed_off.load(Ordering::Relaxed) == layout.version
-        && layout.slots.iter().all(|slot| slot.next.is_none() || !slot.holders().contains(&me));
+    let mut is_complete = ring.handed_off.load(Ordering::Relaxed) == layout.version;
     for (peer, member) in peers {
         ring.send_missed(*peer).await;
         let compared = Comparison { ring, store: &store, layout: &layout, me, peer: *peer, id: member.id, began };
@@ -125,11 +122,9 @@ impl Comparison<'_> {
         };
         let (mut is_complete, mut received) = (true, 0);
         let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
-        for (count, (range, (digest, _))) in differing.enumerate() {
-            let versions = RingCall::Versions { range: range.number, digest: *digest };
-            let answer =
-                if count < AT_ONCE { self.ring.calls.call(self.id, versions, ANSWER).await.ok() } else { None };
-            let theirs = match answer {
+        for (range, _) in differing {
+            let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range)? };
+            let theirs = match self.ring.calls.call(self.id, versions, ANSWER).await.ok() {
                 Some(RingAnswer::Versions(Some(theirs))) => theirs,
                 Some(RingAnswer::Versions(None)) => continue,
                 _ => {
@@ -138,6 +133,7 @@ impl Comparison<'_> {
                 }
             };
             let mut own = self.store.versions(*range)?;
+            self.ring.throttle.spend(own.len() * LEAST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {
                 let key = self.ring.ring_key(&key);
@@ -163,19 +159,23 @@ impl Comparison<'_> {
 
     /// Merges both copies of a key, on both nodes. Returns whether that is done, and whether this node has learned anything.
     async fn exchange(&self, key: &RingKey) -> Result<(bool, bool), StateError> {
-        let name = Bytes::copy_from_slice(key.key());
+        if self.ring.is_full() {
+            return Ok((false, false));
+        }
+        let name = key.name();
         let Some(epoch) = self.ring.epoch_of(&name, self.me) else { return Ok((false, false)) };
-        let read = RingCall::Read { epoch, key: name.clone(), write: None };
+        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false };
         let Ok(RingAnswer::Copy(theirs, _)) = self.ring.calls.call(self.id, read, ANSWER).await else {
             return Ok((false, false));
         };
+        self.ring.throttle.spend(cost(&name, &theirs)).await;
         let before = self.store.latest(key)?;
         let merging = {
             let layout = self.ring.layout.borrow();
-            if !is_in_epoch(&layout, &name, epoch) || theirs.may_be_deleted(self.layout.horizon, layout.horizon) {
+            if !layout.is_in_epoch(key.hash(), epoch) || theirs.may_be_deleted(self.layout.horizon, layout.horizon) {
                 return Ok((false, false));
             }
-            self.store.merge(key.clone(), &theirs)
+            self.store.merge(key.clone(), &theirs)?
         };
         merging.await?;
         let merged = self.store.latest(key)?;
@@ -184,16 +184,7 @@ impl Comparison<'_> {
             let new = record.versions().iter().filter(|version| !before.vector().covers(version.dot));
             new.map(|version| version.dot.timestamp).any(|timestamp| timestamp < self.began)
         };
-        let is_done = theirs == merged || {
-            let store = RingCall::Store {
-                horizon: self.layout.horizon,
-                epoch,
-                key: name,
-                record: merged.clone(),
-                offered: None,
-            };
-            matches!(self.ring.calls.call(self.id, store, ANSWER).await, Ok(RingAnswer::Stored))
-        };
+        let is_done = theirs == merged || self.ring.send_record(self.peer, key).await;
         Ok((is_done && !is_old(&merged), merged != before))
     }
 }
@@ -214,7 +205,7 @@ impl Ring {
     pub(super) async fn versions(&self, range: usize, digest: u64) -> Result<RingAnswer, StateError> {
         // If the caller has another number of ranges, both name other keys, and send a few records in vain.
         let (store, range) = (self.store().await?, self.layout().range(range));
-        let named = |(key, digest): (RingKey, u64)| (Bytes::copy_from_slice(key.key()), digest);
+        let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
         let versions = match store.digest(range)? == digest {
             true => None,
             false => Some(store.versions(range)?.into_iter().map(named).collect()),
@@ -227,7 +218,20 @@ impl Ring {
     /// The epoch of the key's slot, if a node holds it. A slot may move while it is compared.
     pub(super) fn epoch_of(&self, key: &[u8], node: NodeNumber) -> Option<u64> {
         let layout = self.layout();
-        let slot = layout.slots.get(layout.slot_of(layout.hash(key)))?;
-        slot.holders().contains(&node).then_some(slot.epoch)
+        layout.slot(layout.hash(key)).filter(|slot| slot.is_held_by(node)).map(|slot| slot.epoch)
+    }
+
+    /// Sends this node's record of a key to an owner, at the rate of background work. Returns whether the owner has it now.
+    pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
+        let (layout, Ok(store)) = (self.layout(), self.store().await) else { return false };
+        // Others may have deleted what a forgotten member still has.
+        let is_member = layout.members.get(&store.number).is_some_and(|member| member.settled != NO_DATA);
+        let (true, Some(member), Ok(record)) = (is_member, layout.members.get(&owner), store.latest(key)) else {
+            return false;
+        };
+        self.throttle.spend(cost(key.key(), &record)).await;
+        let Some(epoch) = self.epoch_of(key.key(), owner) else { return false };
+        let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.name(), record, offered: None };
+        matches!(self.calls.call(member.id, call, ANSWER).await, Ok(RingAnswer::Stored))
     }
 }

@@ -4,23 +4,24 @@
 //! the node's layout cannot change. So a node that copies the slot in a later epoch finds all writes of the earlier ones.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
-use muster_ring::Record;
 use muster_ring::layout::NO_DATA;
 use muster_ring::plan::Report;
+use muster_ring::{Attempt, Recall, Record};
 use tokio::time::timeout;
 
-use super::service::{Ring, is_in_epoch};
+use super::fill::slot_digest;
+use super::service::Ring;
+use super::throttle::cost;
 use super::wire::{RingAnswer, RingCall};
 use super::{ANSWER, clock};
 use crate::storage::in_place;
-use crate::storage::ring::RingKey;
+use crate::storage::ring::{Offer, RingKey, RingStore};
 use crate::storage::state::StateError;
 
-/// 256 KiB: several pages are under way, and each is in memory.
-const PAGE: usize = 256 << 10;
+/// 32 KiB: requests wait while a page is read or merged.
+const PAGE: usize = 32 << 10;
 
 impl Ring {
     /// Answers a request of another node, or of this one.
@@ -28,11 +29,15 @@ impl Ring {
         let failed = |error: StateError| RingAnswer::Failed(error.0);
         match call {
             RingCall::Ping => RingAnswer::Pong,
-            RingCall::Read { epoch, key, write } => self.read_copy(epoch, &key, write).await.unwrap_or_else(failed),
+            RingCall::Read { epoch, key, attempt, votes } => {
+                self.read_copy(epoch, &key, attempt, votes).await.unwrap_or_else(failed)
+            }
             RingCall::Store { horizon, epoch, key, record, offered } => {
                 self.store_copy(horizon, epoch, &key, &record, offered).await.unwrap_or_else(failed)
             }
-            RingCall::Page { epoch, slot, after } => self.page(epoch, slot, after).await.unwrap_or_else(failed),
+            RingCall::Page { epoch, slot, after, digest } => {
+                self.page(epoch, slot, after, digest).await.unwrap_or_else(failed)
+            }
             RingCall::Compare { version, node, digest } => {
                 self.compare(version, node, digest).await.unwrap_or_else(failed)
             }
@@ -41,15 +46,20 @@ impl Ring {
                 self.keys(version, slot_count, &slots, (prefix, after, limit)).await.unwrap_or_else(failed)
             }
             RingCall::Report { settled } => self.report(settled).await.map_or_else(failed, RingAnswer::Report),
-            RingCall::Forward(request) => RingAnswer::Done(self.coordinate(request).await),
+            RingCall::Forward(request, this_try) => {
+                RingAnswer::Done(Box::pin(self.coordinate(request, this_try)).await)
+            }
         }
     }
 
     /// Waits until this node knows the layout of a request.
     pub(super) async fn catch_up(&self, epoch: u64) -> Result<(), StateError> {
+        if self.layout.borrow().version >= epoch {
+            return Ok(());
+        }
         let mut layout = self.layout.clone();
         let known = timeout(ANSWER / 2, layout.wait_for(|layout| layout.version >= epoch)).await;
-        let behind = |_| StateError("this node does not know the present layout of the ring".to_owned());
+        let behind = |_| StateError("it does not know the present layout of the ring".to_owned());
         known.map(drop).map_err(behind)
     }
 
@@ -57,13 +67,31 @@ impl Ring {
         &self,
         epoch: u64,
         key: &[u8],
-        write: Option<(u64, Duration)>,
+        attempt: Option<Attempt>,
+        votes: bool,
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
-        let (store, ring_key) = (self.store().await?, self.ring_key(key));
-        let (record, recall) = store.copy(&ring_key, write).await?;
-        let is_in_epoch = is_in_epoch(&self.layout.borrow(), key, epoch);
-        Ok(if is_in_epoch { RingAnswer::Copy(record, recall) } else { RingAnswer::Later })
+        Ok(self.own_copy(&*self.store().await?, epoch, &self.ring_key(key), attempt, votes))
+    }
+
+    /// This node's copy of a key. A read gets what is on the disk, and a write also what is on its way there.
+    pub(super) fn own_copy(
+        &self,
+        store: &RingStore,
+        epoch: u64,
+        key: &RingKey,
+        attempt: Option<Attempt>,
+        votes: bool,
+    ) -> RingAnswer {
+        let layout = self.layout.borrow();
+        if !layout.is_in_epoch(key.hash(), epoch) {
+            return RingAnswer::Later;
+        }
+        let copy = match attempt {
+            Some(attempt) => store.recall(key, attempt, votes),
+            None => store.get(key).map(|record| (record, Recall::New)),
+        };
+        copy.map_or_else(|error| RingAnswer::Failed(error.0), |(record, recall)| RingAnswer::Copy(record, recall))
     }
 
     /// Stores a copy. An offered one is refused if it misses anything that this node has. The answer is then that to a read.
@@ -73,51 +101,50 @@ impl Ring {
         epoch: u64,
         key: &[u8],
         record: &Record,
-        offered: Option<(u64, Duration)>,
+        offered: Option<Attempt>,
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
         if self.is_full() && !record.is_deleted() {
-            return Err(StateError("the disk is full".to_owned()));
+            return Err(StateError("its disk is full".to_owned()));
         }
-        let store = self.store().await?;
-        let storing = {
+        let (store, key) = (self.store().await?, self.ring_key(key));
+        let offer = {
             let layout = self.layout.borrow();
-            if !is_in_epoch(&layout, key, epoch) {
+            if !layout.is_in_epoch(key.hash(), epoch) {
                 return Ok(RingAnswer::Later);
             }
             // The request may be late, or from a member that is forgotten by now.
             if record.may_be_deleted(horizon, layout.horizon) {
                 return Err(StateError("the record may have been deleted since it was sent".to_owned()));
             }
-            store.take(RingKey::new(layout.hash(key), key), record, offered)?
-        };
-        match storing {
-            Some(storing) => storing.await.map(|()| RingAnswer::Stored),
-            None => {
-                // The caller has to learn what it missed, even if that is not on the disk yet.
-                store.settle().await?;
-                self.read_copy(epoch, key, offered).await
+            match offered {
+                Some(attempt) => store.offer(key, record, attempt)?,
+                None => Offer::Taken(store.merge(key, record)?),
             }
-        }
+        };
+        Ok(match offer {
+            Offer::Taken(merging) => merging.await.map_or(RingAnswer::MaybeStored, |()| RingAnswer::Stored),
+            Offer::Refused(own, recall) => RingAnswer::Copy(own, recall),
+        })
     }
 
-    async fn page(&self, epoch: u64, slot: usize, after: Option<Bytes>) -> Result<RingAnswer, StateError> {
+    async fn page(&self, epoch: u64, slot: usize, after: Option<Bytes>, digest: u64) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
-        let hashes = {
-            let layout = self.layout.borrow();
-            match layout.slots.get(slot) {
-                Some(known) if known.epoch == epoch => layout.hashes(slot),
-                _ => return Ok(RingAnswer::Later),
-            }
-        };
-        let store = self.store().await?;
+        let (store, layout) = (self.store().await?, self.layout());
+        if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
+            return Ok(RingAnswer::Later);
+        }
+        if slot_digest(&store, &layout, slot)? == digest {
+            return Ok(RingAnswer::Page { records: Vec::new(), more: false });
+        }
         if after.is_none() {
             // Writes of the epochs before.
-            store.settle().await?;
+            timeout(ANSWER, store.settle()).await.map_err(|_| StateError("its disk does not answer".to_owned()))??;
         }
         let after = after.map(|key| self.ring_key(&key));
-        let (records, more) = store.page(hashes, after.as_ref(), PAGE)?;
-        let records = records.into_iter().map(|(key, record)| (Bytes::copy_from_slice(key.key()), record)).collect();
+        let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE)?;
+        let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
+        self.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
         Ok(RingAnswer::Page { records, more })
     }
 
@@ -127,7 +154,7 @@ impl Ring {
         let (version, filled) = (layout.version, self.filled.lock().clone());
         let mut report = Report { version, filled, now: clock(), ..Report::default() };
         let Some(me) = layout.number(self.me) else { return Ok(report) };
-        let owns = layout.slots.iter().any(|slot| slot.holders().contains(&me));
+        let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
         let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
         if !self.has_store() {
             report.settled = if is_in || owns { 0 } else { NO_DATA };

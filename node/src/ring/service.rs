@@ -1,8 +1,8 @@
-//! The ring as the client port uses it.
+//! The ring keyspace of this node: its parts, its members and its records.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,34 +11,33 @@ use muster_cluster::swim::MemberState;
 use muster_cluster::world;
 use muster_ring::layout::NO_DATA;
 use muster_ring::plan::{self, Outlook, Wanted};
-use muster_ring::recent::LONGEST_REQUEST;
-use muster_ring::{Actor, Layout, NodeNumber, Record};
+use muster_ring::{Layout, NodeNumber, Record};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Mutex as AsyncMutex, MutexGuard, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::actors::Actors;
 use super::figures::Figures;
 use super::hints::Hints;
-use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingCalls, RingError, RingRequest};
+use super::layouts::Layouts;
+use super::throttle::Throttle;
+use super::wire::{RING_STREAM, RingAnswer, RingCall, RingCalls, RingError};
 use super::{ANSWER, COPIES, clock, fill, hints, lead, repair};
+use crate::flags::Flags;
 use crate::kv::service::Keyspace;
 use crate::members::roster::{Entry, Roster};
-use crate::peers::rpc::{RpcClient, RpcError};
+use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, Peers, rpc};
 use crate::raft::ClusterView;
 use crate::storage::Storage;
 use crate::storage::ring::{RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
-/// Writes of one key come one after the other. So do those of two keys with the same lock, which is rare.
-const LOCKS: usize = 4096;
-/// The pause before a request tries the owners again.
-const RETRY: Duration = Duration::from_millis(50);
-/// How long an owner has for a request before another one is asked: a quarter of the time-out, but at least this.
-const ATTEMPT: Duration = Duration::from_secs(1);
+/// How often the node looks whether its records have failed, or are still in use.
+const LOOK: Duration = Duration::from_millis(250);
 
 /// The ring keyspace of this node.
 pub(crate) struct Ring {
@@ -46,15 +45,21 @@ pub(crate) struct Ring {
     pub(super) view: Arc<ClusterView>,
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) calls: RingCalls,
-    /// The layout that this node uses, see [`lead::follow`]. Its version is 0 until there is one.
+    /// The layout that this node uses, see [`Layouts::follow`]. Its version is 0 until there is one.
     pub(super) layout: watch::Receiver<Arc<Layout>>,
     /// Slots that this node has copied, with the epoch in which it began.
     pub(super) filled: Mutex<BTreeSet<(usize, u64)>>,
-    writing: Vec<AsyncMutex<()>>,
+    pub(super) layouts: Arc<Layouts>,
+    pub(super) actors: Actors,
+    pub(super) throttle: Throttle,
+    /// Runs the connections to the other nodes.
+    pub(super) runtime: Handle,
     storage: Arc<Storage>,
     /// Opened when it is first used.
     store: RwLock<Option<Arc<RingStore>>>,
     opening: AsyncMutex<()>,
+    /// Why the files of the records cannot be opened.
+    unusable: OnceLock<StateError>,
     members: watch::Receiver<Arc<Roster>>,
     /// The last timestamp of this node.
     clock: AtomicU64,
@@ -62,8 +67,6 @@ pub(crate) struct Ring {
     pub(super) handed_off: AtomicU64,
     /// When the last complete round of comparisons began, as a timestamp.
     pub(super) settled: AtomicU64,
-    /// Distinguishes this start from others. It changes when this node gives up copies, because it forgets its writes.
-    start: AtomicU32,
     pub(super) figures: Figures,
     pub(super) hints: Arc<Hints>,
 }
@@ -88,7 +91,7 @@ impl Ring {
         keyspace: Arc<Keyspace>,
         storage: Arc<Storage>,
         peers: Peers,
-        heartbeat: Duration,
+        flags: &Flags,
         members: watch::Receiver<Arc<Roster>>,
     ) -> RunningRing {
         let (used, layout) = watch::channel(Arc::default());
@@ -96,23 +99,26 @@ impl Ring {
             me: view.me(),
             view,
             keyspace,
-            calls: RpcClient::new(peers, RING_STREAM, heartbeat),
+            calls: RpcClient::new(peers, RING_STREAM, flags.heartbeat.0),
             layout,
             filled: Mutex::default(),
-            writing: (0..LOCKS).map(|_| AsyncMutex::new(())).collect(),
+            layouts: Arc::default(),
+            actors: Actors::new(),
+            throttle: Throttle::new(flags.ring_rate.0),
+            runtime: Handle::current(),
             storage,
             store: RwLock::default(),
             opening: AsyncMutex::default(),
+            unusable: OnceLock::new(),
             members,
             clock: AtomicU64::new(0),
             handed_off: AtomicU64::new(0),
             settled: AtomicU64::new(0),
-            start: AtomicU32::new(world::random() as u32),
             figures: Figures::new(),
             hints: Arc::default(),
         });
         let tasks = [
-            tokio::spawn(lead::follow(ring.storage.clone(), used)),
+            tokio::spawn(ring.layouts.clone().follow(ring.storage.clone(), used)),
             tokio::spawn(fill::run(ring.clone())),
             tokio::spawn(lead::run(ring.clone())),
             tokio::spawn(repair::run(ring.clone())),
@@ -127,78 +133,15 @@ impl Ring {
         rpc::serve(stream.into_split(), |call| self.answer(call)).await
     }
 
-    /// Has an owner carry a request out. The first request of a cluster creates the ring.
-    ///
-    /// If an owner is silent or fails, another one gets the same request. The owners recognise a write that is sent again.
-    pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
-        let result = self.ask_owners(request).await;
-        self.figures.answered(&result);
-        result
-    }
-
-    async fn ask_owners(&self, mut request: RingRequest) -> Result<Found, RingError> {
-        let timeout = request.timeout.min(LONGEST_REQUEST);
-        let started = Instant::now();
-        let deadline = started + timeout;
-        self.create(deadline).await?;
-        let before = request.change.as_ref().and_then(|change| change.sent_before);
-        let (mut may_apply, mut why) = (before.is_some(), None);
+    /// Waits until this node can store no record any more. Returns why, and whether the reason is a full disk.
+    pub(crate) async fn failed(&self) -> (StateError, bool) {
         loop {
-            for owner in self.owners(&request) {
-                let left = deadline.saturating_duration_since(Instant::now());
-                if left.is_zero() {
-                    break;
-                }
-                request.timeout = left.min(ATTEMPT.max(timeout / 4));
-                if let Some(change) = &mut request.change {
-                    change.sent_before = may_apply.then(|| before.unwrap_or_default() + started.elapsed());
-                }
-                match self.ask_owner(owner, request.clone()).await {
-                    Err(RingError::NotOwner) => {}
-                    Err(error @ (RingError::NotReady(_) | RingError::TooFew(_) | RingError::Storage(_))) => {
-                        why = Some(error);
-                    }
-                    // An earlier attempt may still add its value.
-                    Err(error @ RingError::TooManySiblings { .. }) if may_apply => {
-                        return Err(RingError::Unknown(error.to_string()));
-                    }
-                    Err(RingError::Unknown(reason)) => {
-                        may_apply = true;
-                        why = Some(RingError::TooFew(reason));
-                    }
-                    result => return result,
-                }
+            sleep(LOOK).await;
+            let failure = self.store.read().as_ref().and_then(|store| store.failure());
+            if let Some(failure) = failure.or_else(|| Some((self.unusable.get()?.clone(), false))) {
+                return failure;
             }
-            if Instant::now() + RETRY >= deadline {
-                let why = why.unwrap_or_else(|| RingError::TooFew("no owner of the key was reached".to_owned()));
-                return Err(if may_apply { RingError::Unknown(why.to_string()) } else { why });
-            }
-            sleep(RETRY).await;
         }
-    }
-
-    async fn ask_owner(&self, owner: Uuid, request: RingRequest) -> Result<Found, RingError> {
-        if owner == self.me {
-            return self.coordinate(request).await;
-        }
-        let (is_write, timeout) = (request.change.is_some(), request.timeout);
-        let name = || self.view.name(owner);
-        match self.calls.call(owner, RingCall::Forward(request), timeout).await {
-            Ok(RingAnswer::Done(result)) => result,
-            Err(RpcError::Lost(_)) if is_write => Err(RingError::Unknown(format!("{} did not answer", name()))),
-            Ok(_) | Err(_) => Err(RingError::NotReady(format!("{} did not answer", name()))),
-        }
-    }
-
-    /// The owners that can carry a request out, the best one first. Writes of a key go to the same owner, where they do not
-    /// disturb each other. A read may begin here.
-    fn owners(&self, request: &RingRequest) -> Vec<Uuid> {
-        let layout = self.layout();
-        let Some(slot) = layout.slots.get(self.slot_of(&request.key)) else { return Vec::new() };
-        let ids = slot.readers().iter().filter_map(|node| layout.members.get(node)).map(|member| member.id);
-        let mut owners: Vec<Uuid> = ids.collect();
-        owners.sort_by_key(|id| (request.change.is_some() || *id != self.me, !self.is_alive(*id)));
-        owners
     }
 
     /// Whether gossip sees a node alive. This only decides which node is asked first, or at all for now.
@@ -208,11 +151,11 @@ impl Ring {
     }
 
     /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
-    async fn create(&self, deadline: Instant) -> Result<(), RingError> {
-        let mut layout = self.layout.clone();
-        while layout.borrow().version == 0 {
+    pub(super) async fn create(&self, deadline: Instant) -> Result<(), RingError> {
+        while self.layout.borrow().version == 0 {
+            let mut layout = self.layout.clone();
             if self.storage.state().layout().borrow().version == 0 {
-                self.propose_first_layout(deadline).await?;
+                Box::pin(self.propose_first_layout(deadline)).await?;
             }
             let exists = timeout_at(deadline, layout.wait_for(|layout| layout.version > 0)).await;
             exists
@@ -223,7 +166,7 @@ impl Ring {
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
-        let wanted = self.wanted();
+        let wanted = self.wanted(&BTreeSet::new());
         let old = self.old_members(&wanted);
         if !old.is_empty() {
             let why = format!(
@@ -243,8 +186,8 @@ impl Ring {
     }
 
     /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A node that is to
-    /// leave first gives its slots to others.
-    pub(super) fn wanted(&self) -> Wanted {
+    /// leave first gives its slots to others. A dead one keeps its slots while there is no other node for their third copies.
+    pub(super) fn wanted(&self, dead: &BTreeSet<Uuid>) -> Wanted {
         let (layout, roster) = (self.layout(), self.members.borrow());
         let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| entry.card.knows_ring) {
             Some(entry) => entry.card.zone.clone(),
@@ -252,7 +195,14 @@ impl Ring {
             None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
         };
         let replicas = self.view.voters().into_iter().chain(self.view.learners());
-        replicas.filter(|id| !self.view.is_removed(*id)).map(|id| (id, zone(id))).collect()
+        let mut wanted: BTreeSet<Uuid> =
+            replicas.filter(|id| !self.view.is_removed(*id) && !dead.contains(id)).collect();
+        for member in layout.members.values().rev().filter(|member| member.left.is_none()) {
+            if wanted.len() < COPIES && !self.view.is_removed(member.id) {
+                wanted.insert(member.id);
+            }
+        }
+        wanted.into_iter().map(|id| (id, zone(id))).collect()
     }
 
     /// The cluster as this node sees it, without reports.
@@ -279,42 +229,46 @@ impl Ring {
         RingKey::new(self.layout.borrow().hash(key), key)
     }
 
-    pub(super) fn slot_of(&self, key: &[u8]) -> usize {
-        let layout = self.layout.borrow();
-        layout.slot_of(layout.hash(key))
-    }
-
-    /// Waits for other writes of a key.
-    pub(super) async fn lock(&self, key: &[u8]) -> Option<MutexGuard<'_, ()>> {
-        let lock = self.writing.get(xxh3_64(key) as usize % LOCKS)?;
-        Some(lock.lock().await)
-    }
-
     /// The records on this node's disk. This node must be a member of the ring.
     pub(super) async fn store(&self) -> Result<Arc<RingStore>, StateError> {
-        let unknown = || StateError("this node is not a member of the ring yet".to_owned());
-        let opened = |me: NodeNumber| self.store.read().clone().filter(|store| store.member().number == me);
-        if let Some(store) = opened(self.layout().number(self.me).ok_or_else(unknown)?) {
+        match self.opened() {
+            Some(store) => Ok(store),
+            // In a box, so that each request does not carry the room for it.
+            None => Box::pin(self.open()).await,
+        }
+    }
+
+    fn opened(&self) -> Option<Arc<RingStore>> {
+        let me = self.layout.borrow().number(self.me)?;
+        self.store.read().clone().filter(|store| store.number == me)
+    }
+
+    async fn open(&self) -> Result<Arc<RingStore>, StateError> {
+        let _opening = self.opening.lock().await;
+        if let Some(store) = self.opened() {
             return Ok(store);
         }
-        let _opening = self.opening.lock().await;
         // With an older layout, a later member would seem to be forgotten.
         let layout = self.layout();
-        let me = layout.number(self.me).ok_or_else(unknown)?;
-        if let Some(store) = opened(me) {
-            return Ok(store);
-        }
+        let me =
+            layout.number(self.me).ok_or_else(|| StateError("the node is not a member of the ring yet".to_owned()))?;
         let mut previous = self.store.write().take();
         while let Some(store) = previous.take() {
             match Arc::try_unwrap(store) {
                 Ok(store) => store.close().await,
                 Err(used) => {
                     previous = Some(used);
-                    sleep(RETRY).await;
+                    sleep(LOOK).await;
                 }
             }
         }
-        let store = Arc::new(self.storage.open_ring(self.member(&layout, me)?).await?);
+        let store = async { self.storage.open_ring(self.member(&layout, me)?).await }.await;
+        if let Err(error) = &store
+            && !self.storage.log().measure_disk().is_full()
+        {
+            self.unusable.get_or_init(|| error.clone());
+        }
+        let store = Arc::new(store?);
         self.clock.fetch_max(store.member().promised, Ordering::Relaxed);
         *self.store.write() = Some(store.clone());
         Ok(store)
@@ -371,24 +325,8 @@ impl Ring {
         last.map_or_else(next, next)
     }
 
-    /// Waits until every write has ended that this node has begun so far.
-    pub(super) async fn finish_writes(&self) {
-        for lock in &self.writing {
-            drop(lock.lock().await);
-        }
-    }
-
     pub(super) fn is_full(&self) -> bool {
         self.storage.disk().borrow().is_full()
-    }
-
-    pub(super) fn actor(&self, me: NodeNumber) -> Actor {
-        Actor::new(me.0, self.start.load(Ordering::Relaxed))
-    }
-
-    /// This node has forgotten some of its writes.
-    pub(super) fn become_another_actor(&self) {
-        self.start.store(world::random() as u32, Ordering::Relaxed);
     }
 
     /// The name of a node of the ring, or its number.
@@ -398,10 +336,11 @@ impl Ring {
 
     /// The copy of a key at each node that should have one; `None`: the node does not answer.
     pub(crate) async fn copies(&self, layout: &Layout, key: &[u8]) -> Vec<(NodeNumber, Option<Record>)> {
-        let Some(slot) = layout.slots.get(layout.slot_of(layout.hash(key))) else { return Vec::new() };
+        let Some(slot) = layout.slot(layout.hash(key)) else { return Vec::new() };
         let ask = async |node: NodeNumber| {
             let id = layout.members.get(&node).map(|member| member.id).filter(|id| self.is_alive(*id))?;
-            let call = RingCall::Read { epoch: slot.epoch, key: Bytes::copy_from_slice(key), write: None };
+            let call =
+                RingCall::Read { epoch: slot.epoch, key: Bytes::copy_from_slice(key), attempt: None, votes: false };
             let answer =
                 if id == self.me { self.answer(call).await } else { self.calls.call(id, call, ANSWER).await.ok()? };
             let RingAnswer::Copy(mut copy, _) = answer else { return None };
@@ -415,9 +354,4 @@ impl Ring {
     pub(crate) fn layout(&self) -> Arc<Layout> {
         self.layout.borrow().clone()
     }
-}
-
-/// Whether the present step of the key's slot began with this version of the layout.
-pub(super) fn is_in_epoch(layout: &Layout, key: &[u8], epoch: u64) -> bool {
-    layout.slots.get(layout.slot_of(layout.hash(key))).is_some_and(|slot| slot.epoch == epoch)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_ring::plan::Report;
 use muster_ring::quorum::Consistency;
-use muster_ring::{NodeNumber, Recall, Record, VersionVector};
+use muster_ring::{Attempt, NodeNumber, Recall, Record, VersionVector};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::rpc::{Request, RpcClient};
@@ -21,16 +21,15 @@ pub(super) type RingCalls = RpcClient<RingCall>;
 pub(crate) enum RingCall {
     /// Asks for a sign of life.
     Ping,
-    /// Asks an owner for its copy of a key. Before a write also: whether it recalls the write with this id, which was first
-    /// sent so long ago.
-    Read { epoch: u64, key: Bytes, write: Option<(u64, Duration)> },
+    /// Asks an owner for its copy of a key. Before a write, the owner also says whether it recalls the write, and `votes`.
+    Read { epoch: u64, key: Bytes, attempt: Option<Attempt>, votes: bool },
     /// Has an owner merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
     ///
-    /// `offered`: the copy has a new write, with this id, which was first sent so long ago. The owner stores it only if it
-    /// covers everything that the owner has, and if the write is new there. The answer is otherwise that to [`Self::Read`].
-    Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<(u64, Duration)> },
-    /// Asks an owner for the records of a slot, after a key.
-    Page { epoch: u64, slot: usize, after: Option<Bytes> },
+    /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
+    /// write is new there. The answer is otherwise that to [`Self::Read`].
+    Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
+    /// Asks an owner for the records of a slot, after a key. It sends none if all of them together have this digest.
+    Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
     /// Asks whether the records that both nodes own are the same. `digest` covers those of the caller.
     Compare { version: u64, node: NodeNumber, digest: u64 },
     /// Asks for the keys in a range, and for the digests of their records, unless they have this digest together.
@@ -40,7 +39,7 @@ pub(crate) enum RingCall {
     /// Asks how far a node has come with its moves. `settled`: also with its comparisons.
     Report { settled: bool },
     /// A client's request, for an owner to carry out.
-    Forward(RingRequest),
+    Forward(RingRequest, Try),
 }
 
 /// A client's request.
@@ -54,6 +53,15 @@ pub(crate) struct RingRequest {
     pub(crate) consistency: Consistency,
     /// How long the client waits.
     pub(crate) timeout: Duration,
+}
+
+/// What the node that has taken a request adds each time that it asks an owner.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Try {
+    /// The [`Attempt::number`].
+    pub(super) attempt: u32,
+    /// The latest version of the layout that the node has heard of.
+    pub(super) version: u64,
 }
 
 /// A change of a key.
@@ -79,8 +87,10 @@ pub(crate) enum RingAnswer {
     Stored,
     /// The slot has moved on. Nothing was done.
     Later,
-    /// The node could not do it.
+    /// The node could not do it, and has done nothing.
     Failed(String),
+    /// The disk failed while it stored the copy.
+    MaybeStored,
     Page {
         records: Vec<(Bytes, Record)>,
         more: bool,
@@ -132,6 +142,9 @@ pub(crate) enum RingError {
     /// The node does not own the key.
     #[error("this node does not own the key")]
     NotOwner,
+    /// The key's slot has moved on, as this version of the layout shows.
+    #[error("the key is moving to other owners")]
+    Moved(u64),
     /// The disk failed.
     #[error("{0}")]
     Storage(String),
@@ -149,14 +162,14 @@ impl Request for RingCall {
             // Merging a record twice changes nothing.
             Self::Store { offered, .. } => offered.is_none(),
             Self::Ping | Self::Read { .. } | Self::Keys { .. } | Self::Report { .. } => true,
-            Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(_) => false,
+            Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(..) => false,
         }
     }
 
     fn size_hint(&self) -> usize {
         match self {
             Self::Store { record, .. } => record.size(),
-            Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }) => value.len(),
+            Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }, _) => value.len(),
             _ => 0,
         }
     }

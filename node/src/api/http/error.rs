@@ -187,7 +187,9 @@ impl From<RingError> for ApiError {
     fn from(error: RingError) -> Self {
         let message = error.to_string();
         match error {
-            RingError::TooFew(_) | RingError::NotOwner => Self::new(ErrorCode::TooFewCopies, message),
+            RingError::TooFew(_) | RingError::NotOwner | RingError::Moved(_) => {
+                Self::new(ErrorCode::TooFewCopies, message)
+            }
             RingError::Unknown(_) => Self::new(ErrorCode::Timeout, message),
             RingError::TooManySiblings { .. } => Self::new(ErrorCode::Conflict, message),
             RingError::NotReady(_) => Self::new(ErrorCode::NotReady, message),

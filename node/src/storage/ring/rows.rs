@@ -1,7 +1,8 @@
 //! The rows of the engine: a key's record, and the second rows by which keys and tombstones are listed.
 
+use bytes::Bytes;
 use muster_ring::Record;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Hashes;
 
@@ -14,12 +15,12 @@ pub(super) const TOMBSTONE: u8 = b't';
 
 /// A key with its hash, as it is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct RingKey(pub(super) Vec<u8>);
+pub struct RingKey(pub(super) Bytes);
 
 impl RingKey {
     /// The hash must be that of the key.
     pub fn new(hash: u64, key: &[u8]) -> Self {
-        Self([&[KEY], &hash.to_be_bytes()[..], key].concat())
+        Self([&[KEY], &hash.to_be_bytes()[..], key].concat().into())
     }
 
     /// The hash.
@@ -29,16 +30,15 @@ impl RingKey {
 
     /// Identifies the versions of a record, with its key. An unknown key has 0.
     pub(super) fn digest(&self, record: &Record) -> u64 {
-        let mut bytes = self.0.clone();
-        let mut versions = record.vector().iter().peekable();
-        if versions.peek().is_none() {
-            return 0;
-        }
-        for (actor, timestamp) in versions {
-            bytes.extend(actor.0.to_le_bytes());
-            bytes.extend(timestamp.to_le_bytes());
-        }
-        xxh3_64(&bytes)
+        let dots = record.versions().iter().map(|version| (version.dot.actor, version.dot.timestamp));
+        record.vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {
+            xxh3_64_with_seed([self.hash(), actor.0, timestamp].map(u64::to_le_bytes).as_flattened(), digest)
+        })
+    }
+
+    /// The key itself, without a copy.
+    pub fn name(&self) -> Bytes {
+        self.0.slice_ref(self.key())
     }
 
     /// The key itself.
@@ -49,7 +49,7 @@ impl RingKey {
 
 /// The first row of the keys with these hashes, and the first row after them.
 pub(super) fn key_rows((first, end): Hashes) -> (Vec<u8>, Vec<u8>) {
-    let row = |hash| RingKey::new(hash, b"").0;
+    let row = |hash| RingKey::new(hash, b"").0.to_vec();
     (row(first), end.map_or_else(|| vec![KEY + 1], row))
 }
 

@@ -1,0 +1,169 @@
+//! Brings merged records to the disk: first into the log, then into the engine. Records that arrive during a sync form the
+//! next batch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_cluster::world::spawn_blocking;
+use muster_ring::Record;
+use tokio::sync::{mpsc, oneshot};
+
+use super::rows::{listed, tombstone};
+use super::{RingKey, Shared, closed};
+use crate::storage::log::Record as LogEntry;
+use crate::storage::state::{APPLIED, Applied, StateError, applied};
+use crate::storage::{Position, in_place};
+
+/// 1 MiB: at a start, the log is applied in parts of this size.
+const REPLAYED: u64 = 1 << 20;
+/// 32 MiB: a longer log is shortened.
+const LONG: u64 = 32 << 20;
+
+/// Records that are synced together.
+#[derive(Default)]
+pub(super) struct Batch {
+    records: Vec<Merged>,
+    pub(super) bytes: usize,
+    pub(super) waiters: Vec<oneshot::Sender<Result<(), StateError>>>,
+}
+
+impl Batch {
+    pub(super) fn push(&mut self, merged: Merged) {
+        self.bytes += merged.entry.payload.len();
+        self.records.push(merged);
+    }
+}
+
+/// A new record of a key, as an entry of the log and as rows of the engine.
+pub(super) struct Merged {
+    entry: LogEntry,
+    key: RingKey,
+    /// `None`: the key is forgotten.
+    row: Option<Bytes>,
+    /// Whether lists have the key from now on; `None`: that does not change.
+    is_listed: Option<bool>,
+    /// The timestamp of its tombstone.
+    deleted: Option<u64>,
+}
+
+impl Merged {
+    pub(super) fn encode(index: u64, key: RingKey, record: &Record, was_present: bool) -> Result<Self, StateError> {
+        let mut payload = Vec::with_capacity(key.0.len() + record.size() + 16);
+        postcard::to_io(&key.0, &mut payload).map_err(failed)?;
+        let start = payload.len();
+        postcard::to_io(record, &mut payload).map_err(failed)?;
+        let entry = LogEntry { position: Position { term: 0, index }, payload: payload.into() };
+        let is_kept = *record != Record::default();
+        Ok(Self {
+            row: is_kept.then(|| entry.payload.slice(start..)),
+            is_listed: Some(record.is_present()).filter(|is_present| *is_present != was_present),
+            deleted: (is_kept && record.is_deleted()).then(|| record.vector().latest()),
+            entry,
+            key,
+        })
+    }
+}
+
+/// Writes a batch whenever it is woken, until the store is closed.
+pub(super) async fn run(shared: Arc<Shared>, mut woken: mpsc::Receiver<()>) {
+    let mut result = Ok(());
+    while woken.recv().await.is_some() {
+        let batch = std::mem::take(&mut shared.waiting.lock().batch);
+        if result.is_ok() && !batch.records.is_empty() {
+            result = shared.write(&batch.records).await;
+        }
+        if let Err(failure) = &result {
+            shared.waiting.lock().failure = Some(failure.clone());
+        }
+        for waiter in batch.waiters {
+            let _: Result<_, _> = waiter.send(result.clone());
+        }
+        shared.shorten();
+    }
+}
+
+impl Shared {
+    async fn write(&self, records: &[Merged]) -> Result<(), StateError> {
+        let (done, synced) = oneshot::channel();
+        let entries = records.iter().map(|merged| merged.entry.clone()).collect();
+        self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(failed)?;
+        synced.await.map_err(|_| closed())?.map_err(failed)?;
+        // To move the other tasks to another thread costs more than a batch.
+        if self.generation.engine()?.is_calm() { self.commit(records) } else { in_place(|| self.commit(records)) }?;
+        let mut waiting = self.waiting.lock();
+        for Merged { entry, key, .. } in records {
+            if waiting.records.get(key).is_some_and(|(last, _)| *last == entry.position.index) {
+                waiting.records.remove(key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the entries that a crash has kept from the engine, and recalls the writes of all entries.
+    pub(super) fn replay(&self) -> Result<(), StateError> {
+        let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
+        let (applied, bounds) = (applied(&self.generation)?.position, self.log.bounds());
+        let damaged = |what| StateError(format!("{}: {what}", self.dir.join("log").display()));
+        if !(after(bounds.purged)..=after(bounds.last)).contains(&after(applied)) {
+            return Err(damaged("the log does not continue the state"));
+        }
+        self.generation.engine()?.begin_at(applied);
+        let mut waiting = self.waiting.lock();
+        waiting.next = after(bounds.purged);
+        while waiting.next < after(bounds.last) {
+            let entries = self.log.read(waiting.next, after(bounds.last), REPLAYED).map_err(failed)?;
+            waiting.next = entries.last().ok_or_else(|| damaged("an entry is missing"))?.position.index + 1;
+            let mut records = Vec::new();
+            for LogEntry { position, payload } in entries {
+                let (key, record): (Bytes, Record) =
+                    postcard::from_bytes(&payload).map_err(|_| damaged("an entry cannot be read"))?;
+                waiting.recent.note(&record, Duration::ZERO);
+                if position.index >= after(applied) {
+                    records.push(Merged::encode(position.index, RingKey(key), &record, !record.is_present())?);
+                }
+            }
+            self.commit(&records)?;
+        }
+        Ok(())
+    }
+
+    /// The last record of a key contains all earlier ones.
+    fn commit(&self, records: &[Merged]) -> Result<(), StateError> {
+        let Some(position) = records.last().map(|last| last.entry.position) else { return Ok(()) };
+        let mut rows = BTreeMap::new();
+        for Merged { key, row, is_listed, deleted, .. } in records {
+            if let Some(is_listed) = is_listed {
+                rows.insert(listed(key.key()), is_listed.then(|| Bytes::copy_from_slice(&key.hash().to_be_bytes())));
+            }
+            rows.extend(deleted.map(|timestamp| (tombstone(timestamp, &key.0), Some(Bytes::new()))));
+            rows.insert(key.0.to_vec(), row.clone());
+        }
+        rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(failed)?.into()));
+        self.generation.engine()?.commit(&rows, Some(position))?;
+        records.iter().for_each(|merged| self.cache.change(&merged.key.0, merged.row.clone()));
+        Ok(())
+    }
+
+    /// Brings the engine to the disk and purges the log up to there, if it is long.
+    fn shorten(self: &Arc<Self>) {
+        if self.log.live_bytes() < LONG || self.is_shortening.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let shared = self.clone();
+        spawn_blocking(move || {
+            match shared.generation.engine().and_then(|engine| engine.flush()) {
+                Ok(Some(position)) => shared.log.purge(position, Box::new(|_| ())),
+                Ok(None) => {}
+                Err(error) => log::warn!("the log of the ring cannot be shortened: {error}"),
+            }
+            shared.is_shortening.store(false, Ordering::Relaxed);
+        });
+    }
+}
+
+fn failed(error: impl ToString) -> StateError {
+    StateError(error.to_string())
+}

@@ -1,0 +1,123 @@
+//! Reads many records: pages for moves, keys for lists, and digests for comparisons.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use muster_ring::{HashRange, Record};
+
+use super::rows::{LISTED, key_rows, listed};
+use super::{Hashes, RingKey, RingStore, Shared, Waiting};
+use crate::storage::state::StateError;
+
+impl RingStore {
+    /// Records in the order of their hashes, from the first one or after a key. At most `limit` bytes, but at least one
+    /// record if there is one. Also returns whether there are more.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn page(
+        &self,
+        hashes: Hashes,
+        after: Option<&RingKey>,
+        limit: usize,
+    ) -> Result<(Vec<(RingKey, Record)>, bool), StateError> {
+        let (start, end) = key_rows(hashes);
+        let start = after.map_or(Bound::Included(start), |key| Bound::Excluded(key.0.to_vec()));
+        let range = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&end[..]));
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for row in self.shared.generation.engine()?.snapshot().range(range) {
+            let (key, value) = row?;
+            if bytes > limit {
+                return Ok((records, true));
+            }
+            bytes += key.len() + value.len();
+            records.push((RingKey(Bytes::copy_from_slice(&key)), self.shared.parse(&value)?));
+        }
+        Ok((records, false))
+    }
+
+    /// Keys with a value that begin with `prefix`, in order, after `after`. `owns` chooses them by their hashes. At most
+    /// `limit`. Also returns whether there are more.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn keys(
+        &self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        owns: impl Fn(u64) -> bool,
+    ) -> Result<(Vec<Bytes>, bool), StateError> {
+        let mut keys = Vec::new();
+        let first = listed(prefix);
+        let start = match after.filter(|after| *after >= prefix).map(listed) {
+            Some(after) => Bound::Excluded(after),
+            None => Bound::Included(first.clone()),
+        };
+        let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
+        for row in self.shared.generation.engine()?.snapshot().range(rows) {
+            let (row, hash) = row?;
+            if !row.starts_with(&first) {
+                break;
+            }
+            if hash.first_chunk().is_some_and(|hash| owns(u64::from_be_bytes(*hash))) {
+                if keys.len() == limit {
+                    return Ok((keys, true));
+                }
+                keys.push(Bytes::copy_from_slice(row.get(1..).unwrap_or_default()));
+            }
+        }
+        Ok((keys, false))
+    }
+
+    /// The digest of the records in a range. Two nodes with the same records have the same digest.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn digest(&self, range: HashRange) -> Result<u64, StateError> {
+        let mut waiting = self.shared.waiting.lock();
+        if waiting.digests.len() != range.count {
+            waiting.digests = vec![None; range.count];
+        }
+        if let Some(Some((digest, _))) = waiting.digests.get(range.number) {
+            return Ok(*digest);
+        }
+        let versions = self.shared.versions(&waiting, range)?;
+        let digest = versions.values().fold(0, |all, digest| all ^ digest);
+        if let Some(kept) = waiting.digests.get_mut(range.number) {
+            *kept = Some((digest, versions.values().filter(|digest| **digest != 0).count() as u64));
+        }
+        Ok(digest)
+    }
+
+    /// The number of records in all ranges whose digests are known.
+    pub fn records(&self) -> u64 {
+        self.shared.waiting.lock().digests.iter().flatten().map(|(_, records)| records).sum()
+    }
+
+    /// The keys in a range, each with the digest of its record.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn versions(&self, range: HashRange) -> Result<BTreeMap<RingKey, u64>, StateError> {
+        self.shared.versions(&self.shared.waiting.lock(), range)
+    }
+}
+
+impl Shared {
+    fn versions(&self, waiting: &Waiting, range: HashRange) -> Result<BTreeMap<RingKey, u64>, StateError> {
+        let (first, end) = key_rows(range.bounds());
+        let mut versions = BTreeMap::new();
+        for row in self.generation.engine()?.snapshot().range((Bound::Included(&first[..]), Bound::Excluded(&end[..])))
+        {
+            let (key, value) = row?;
+            let key = RingKey(Bytes::copy_from_slice(&key));
+            let digest = key.digest(&self.parse(&value)?);
+            versions.insert(key, digest);
+        }
+        let waiting = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
+        versions.extend(waiting.map(|(key, (_, record))| (key.clone(), key.digest(record))));
+        Ok(versions)
+    }
+}

@@ -1,0 +1,134 @@
+//! Tests of the ring's records on a real disk.
+
+use std::collections::BTreeMap;
+
+use muster_ring::{Actor, Write};
+use uuid::Uuid;
+
+use super::*;
+
+fn open(dir: &Path) -> RingStore {
+    let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+    let member = RingMember { ring: Uuid::nil(), number: NodeNumber(1), succeeds: None, promised: 0 };
+    let in_use = Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
+    RingStore::open(dir, member, &options, in_use).unwrap()
+}
+
+fn write(id: u64, now: u64, value: Option<&str>) -> Write {
+    let value = value.map(|value| Bytes::copy_from_slice(value.as_bytes()));
+    Write { id, is_repeated: false, actor: Actor(id), now, seen: None, value, content_type: None }
+}
+
+fn record(id: u64, value: &str) -> Record {
+    let mut record = Record::default();
+    record.write(write(id, 1, Some(value))).unwrap();
+    record
+}
+
+#[tokio::test]
+async fn deletes_are_forgotten_behind_the_horizon() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let keys: Vec<RingKey> = (0..3).map(|hash| RingKey::new(hash << 56, b"k")).collect();
+    let mut deleted = record(1, "red");
+    deleted.write(write(2, 50, None)).unwrap();
+    for key in &keys {
+        store.merge(key.clone(), &deleted).unwrap().await.unwrap();
+    }
+    let mut again = deleted.clone();
+    again.write(write(3, 60, Some("blue"))).unwrap();
+    store.merge(keys[1].clone(), &again).unwrap().await.unwrap();
+    store.forget_deletes(50).await.unwrap();
+    assert_eq!((store.oldest_tombstone().unwrap(), store.get(&keys[0]).unwrap()), (Some(50), deleted.clone()));
+    store.forget_deletes(51).await.unwrap();
+    assert_eq!(store.oldest_tombstone().unwrap(), None);
+    assert_eq!(store.page((0, None), None, usize::MAX).unwrap().0, [(keys[1].clone(), again)]);
+    // Another owner may still have the tombstone.
+    store.merge(keys[0].clone(), &deleted).unwrap().await.unwrap();
+    assert_eq!(store.get(&keys[0]).unwrap(), Record::default());
+    assert_eq!(store.versions(HashRange::of(0, 4096)).unwrap(), BTreeMap::new());
+    assert!(!store.is_empty().unwrap());
+    assert_eq!(store.keys(b"", None, 10, |_| true).unwrap(), (vec![Bytes::from("k")], false));
+}
+
+#[tokio::test]
+async fn an_offer_is_taken_once_and_only_if_it_misses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, key) = (open(dir.path()), RingKey::new(1, b"k"));
+    let attempt = |write| Attempt { write, number: 0, age: Duration::ZERO };
+    let takes = async |record: &Record, id| match store.offer(key.clone(), record, attempt(id)).unwrap() {
+        Offer::Taken(merging) => merging.await.is_ok(),
+        Offer::Refused(..) => false,
+    };
+    let red = record(1, "red");
+    assert!(takes(&red, 1).await);
+    assert!(!takes(&record(2, "blue"), 2).await, "it does not know red");
+    let mut blue = red.clone();
+    blue.write(write(2, 5, Some("blue"))).unwrap();
+    assert!(takes(&blue, 2).await);
+    let mut again = blue.clone();
+    again.write(write(1, 9, Some("red"))).unwrap();
+    assert!(!takes(&again, 1).await, "red was written before");
+    store.close().await;
+    assert_eq!(open(dir.path()).recall(&key, attempt(1), true).unwrap(), (blue, Recall::Known), "after a restart");
+}
+
+#[tokio::test]
+async fn present_keys_are_listed_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    for (hash, key) in ["a/1", "a/2", "b", "a/3", "a"].iter().enumerate() {
+        store.merge(RingKey::new(hash as u64, key.as_bytes()), &record(1, "red")).unwrap().await.unwrap();
+    }
+    let mut deleted = record(1, "red");
+    deleted.write(write(2, 5, None)).unwrap();
+    store.merge(RingKey::new(1, b"a/2"), &deleted).unwrap().await.unwrap();
+    let keys = |after: Option<&str>, limit, owned: u64| {
+        let (keys, more) = store.keys(b"a/", after.map(str::as_bytes), limit, |hash| hash <= owned).unwrap();
+        (keys.iter().map(|key| String::from_utf8(key.to_vec()).unwrap()).collect::<Vec<_>>().join(" "), more)
+    };
+    assert_eq!(keys(None, 9, 9), ("a/1 a/3".to_owned(), false));
+    assert_eq!(keys(None, 1, 9), ("a/1".to_owned(), true));
+    assert_eq!(keys(Some("a/1"), 1, 9), ("a/3".to_owned(), false));
+    assert_eq!(keys(Some("A"), 9, 2), ("a/1".to_owned(), false));
+}
+
+#[tokio::test]
+async fn merged_records_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys: Vec<RingKey> = (0..100).map(|hash| RingKey::new(hash << 56, b"k")).collect();
+    let store = open(dir.path());
+    let merges: Vec<_> = keys.iter().map(|key| store.merge(key.clone(), &record(1, "red"))).collect();
+    assert_eq!(store.latest(&keys[7]).unwrap(), record(1, "red"));
+    for merge in merges {
+        merge.unwrap().await.unwrap();
+    }
+    store.merge(keys[7].clone(), &record(2, "blue")).unwrap().await.unwrap();
+    assert_eq!(store.get(&keys[7]).unwrap().versions().len(), 2);
+    assert_eq!(store.records(), 100);
+    store.close().await;
+    let store = open(dir.path());
+    assert_eq!(store.get(&keys[7]).unwrap().versions().len(), 2);
+    let (page, more) = store.page((10 << 56, Some(20 << 56)), None, usize::MAX).unwrap();
+    assert_eq!((page.len(), more), (10, false));
+    let (rest, more) = store.page((10 << 56, Some(20 << 56)), Some(&page[3].0), 1).unwrap();
+    assert_eq!((rest, more), (page[4..5].to_vec(), true));
+    let ranges = |count| (0..count).map(move |number| HashRange { number, count });
+    let digests = |store: &RingStore| ranges(4096).map(|range| store.digest(range).unwrap()).collect::<Vec<_>>();
+    let before = digests(&store);
+    let halves = ranges(8192).map(|range| store.digest(range).unwrap()).collect::<Vec<_>>();
+    assert_eq!(halves.chunks(2).map(|halves| halves[0] ^ halves[1]).collect::<Vec<_>>(), before);
+    store.merge(keys[60].clone(), &record(3, "green")).unwrap().await.unwrap();
+    assert_ne!(digests(&store), before);
+    let handed_off = ranges(4096).take(800).flat_map(|range| store.versions(range).unwrap()).collect::<Vec<_>>();
+    store.merge(keys[20].clone(), &record(4, "white")).unwrap().await.unwrap();
+    store.remove(handed_off).unwrap();
+    let kept = (digests(&store), store.records());
+    store.shared.waiting.lock().digests.fill(None);
+    assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
+    assert_eq!(store.records(), 51);
+    assert_eq!(store.page((0, None), None, usize::MAX).unwrap().0.len(), 51, "one has changed meanwhile");
+    store.keep_removals().await.unwrap();
+    store.close().await;
+    assert_eq!(open(dir.path()).page((0, None), None, usize::MAX).unwrap().0.len(), 51, "the others stay away");
+}
