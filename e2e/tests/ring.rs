@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_client::Client;
 use muster_client::api::ring::{KeyOwners, Ring, Siblings};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
@@ -155,6 +156,49 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
         Some(())
     })
     .await;
+}
+
+/// Writes, reads and deletes 40 keys. Returns how many requests the nodes have forwarded meanwhile.
+async fn forwarded(cluster: &Cluster, client: &Client) -> u64 {
+    let total = async || {
+        let mut total = 0;
+        for node in &cluster.nodes {
+            total += node.metric::<u64>(&cluster.http, "muster_ring_forwarded_requests_total").await.unwrap();
+        }
+        total
+    };
+    let before = total().await;
+    use_keys(client).await;
+    total().await - before
+}
+
+async fn use_keys(client: &Client) {
+    let ring = client.ring();
+    for key in (0..40).map(|number| format!("café/{number}")) {
+        ring.put(&key, "v").await.unwrap();
+        assert_eq!(ring.get(&key).await.unwrap().value.unwrap(), "v");
+        ring.delete(&key).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_library_sends_requests_straight_to_an_owner() {
+    let mut cluster = Cluster::start(5).await;
+    let [client, blind] =
+        [true, false].map(|on| Client::builder().endpoint(cluster.endpoint(0)).discovery(on).build().unwrap());
+    put(&cluster, 0, "key", "first").await;
+    for size in [5, 6] {
+        if size > cluster.nodes.len() {
+            let node = cluster.add(&[]);
+            cluster.nodes[node].start().await;
+        }
+        settled(&cluster, size).await;
+        assert!(forwarded(&cluster, &blind).await > 40, "without the table, most requests are forwarded");
+        eventually("no request is forwarded", SOON, async || (forwarded(&cluster, &client).await == 0).then_some(()))
+            .await;
+    }
+    cluster.nodes[1].kill();
+    use_keys(&client).await;
 }
 
 /// Waits until nothing moves, and every key is in three zones. Returns how many slots each node owns.

@@ -191,9 +191,7 @@ impl Layout {
 
     /// The hash of a key. It depends on the ring, so a client cannot choose keys that fill one slot of every ring.
     pub fn hash(&self, key: &[u8]) -> u64 {
-        let mut hasher = SipHasher13::new_with_key(self.ring.as_bytes());
-        hasher.write(key);
-        hasher.finish()
+        hash(self.ring, key)
     }
 
     /// The number of the slot that holds keys with this hash. The layout must have slots.
@@ -296,6 +294,13 @@ impl Slot {
         let next = self.next.iter().flat_map(|next| &next.owners).copied();
         next.filter(|node| !self.owners.contains(node))
     }
+}
+
+/// [`Layout::hash`] for a client, which knows only the id of the ring.
+pub fn hash(ring: Uuid, key: &[u8]) -> u64 {
+    let mut hasher = SipHasher13::new_with_key(ring.as_bytes());
+    hasher.write(key);
+    hasher.finish()
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub const CONTEXT: &str = "muster-context";
 pub const SIBLINGS: &str = "muster-siblings";
 /// How many owners of a key certainly have it, and how many there are: `2/3`.
 pub const COPIES: &str = "muster-copies";
+/// The version of the ring's layout that the answering node uses.
+pub const LAYOUT: &str = "muster-layout";
 /// Marks a delete among the parts of a `multipart/mixed` answer.
 pub const DELETED: &str = "muster-deleted";
 /// A key that the caller chooses for a write, so that a retry is applied once; up to [`MAX_IDEMPOTENCY_KEY`] bytes of

@@ -103,6 +103,19 @@ pub struct RingNode {
     pub settled_ms: u64,
 }
 
+/// The answer to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotTable {
+    /// The version of the layout; 0: there is no ring yet.
+    pub version: u64,
+    /// Its 16 bytes seed SipHash-1-3. The first bits of a key's hash are the number of its slot.
+    pub ring: Uuid,
+    /// The ids of the nodes that serve slots.
+    pub nodes: Vec<Uuid>,
+    /// The owners of each slot, as indexes into `nodes`. The first live one carries out the writes.
+    pub slots: Vec<Vec<usize>>,
+}
+
 /// The owners of one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyOwners {

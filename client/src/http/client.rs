@@ -12,6 +12,7 @@ use super::discovery::Discovery;
 use super::error::{Error, Tried};
 use super::hedge::Budget;
 use super::moment::Moment;
+use super::owners::Owners;
 use super::retry::{self, Next};
 use super::routes::{Aim, Endpoint, Routes};
 use super::seen::Seen;
@@ -40,6 +41,7 @@ pub(super) struct Shared {
     pub(super) settings: Settings,
     routes: Mutex<Routes>,
     pub(super) discovery: Discovery,
+    pub(super) owners: Owners,
     pub(super) hedges: Budget,
     /// Shared also with the clients of single nodes ([`Client::at`]).
     pub(super) seen: Arc<Seen>,
@@ -79,6 +81,7 @@ impl Client {
             settings,
             routes: Mutex::new(Routes::new(endpoints, rand::random::<u32>() as usize)),
             discovery: Discovery::default(),
+            owners: Owners::default(),
             hedges: Budget::default(),
             seen,
             answered: AtomicBool::new(false),

@@ -22,11 +22,11 @@ use crate::api::registry::Node;
 use crate::api::{Outcome, header};
 
 /// 30 s between searches while the known nodes suffice.
-const REFRESH: Duration = Duration::from_secs(30);
+pub(super) const REFRESH: Duration = Duration::from_secs(30);
 /// 1 s between searches while the leader's address is missing or no node answers.
-const REFRESH_IN_NEED: Duration = Duration::from_secs(1);
+pub(super) const REFRESH_IN_NEED: Duration = Duration::from_secs(1);
 /// 1 s for a node to list its members, which it does from memory.
-const LOOK: Duration = Duration::from_secs(1);
+pub(super) const LOOK: Duration = Duration::from_secs(1);
 /// New addresses are checked 32 at a time.
 const CHECKS: usize = 32;
 
@@ -43,7 +43,7 @@ pub(super) struct Discovery {
 impl Discovery {
     /// Allows a search if the last one is `interval` ago and none is running. The search ends when the guard is
     /// dropped, also if its runtime is shut down.
-    fn begin(&self, interval: Duration) -> Option<OwnedMutexGuard<()>> {
+    pub(super) fn begin(&self, interval: Duration) -> Option<OwnedMutexGuard<()>> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if last.is_some_and(|last| now.duration_since(last) < interval) {
@@ -130,7 +130,7 @@ impl Client {
         }
     }
 
-    async fn look_at_members(&self, node: &Endpoint) {
+    pub(super) async fn look_at_members(&self, node: &Endpoint) {
         let request = Request::get("/cluster/members".to_owned());
         let answer = self.shared.transport.send(node, &request, Limits { begin: LOOK, end: LOOK }).await;
         // A server without a cluster cannot list members, and that is no failure.

@@ -65,6 +65,7 @@ mod hedge;
 mod list;
 mod moment;
 mod outgoing;
+mod owners;
 mod read;
 mod registry;
 mod retry;

@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use super::client::Client;
 use super::error::Error;
-use super::routes::Aim;
 use super::target::{Target, add_query};
 use super::transport::{Answer, Request, Server};
 use super::write::{Call, Write};
@@ -24,8 +23,9 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_
 
 /// The ring keyspace, `/d`. Each key is on three nodes, which need no leader to read and write it.
 ///
-/// The client sends a request to any node, which passes it on to an owner of the key. So the client need not know the
-/// layout.
+/// The client sends each request straight to an owner of the key. It learns the owners in the background, after its
+/// second request. Until then it asks any node, which forwards the request. It also does so if it reaches no owner, or
+/// if [discovery](super::Builder::discovery) is off.
 ///
 /// Clients may write a key at the same time. So each read returns a *context*, which names the values that the key has.
 /// A write with this context replaces them, and keeps those that came later:
@@ -115,6 +115,7 @@ pub struct RingGet {
 #[must_use = "nothing is sent until it is awaited"]
 pub struct RingWrite {
     write: Write,
+    key: String,
     consistency: Consistency,
 }
 
@@ -122,6 +123,12 @@ impl Client {
     /// Returns the ring keyspace, `/d`. It is for many independent keys; all other methods use the log keyspace, `/kv`.
     pub fn ring(&self) -> RingClient {
         RingClient { client: self.clone() }
+    }
+
+    async fn call_owner(&self, key: &str, request: &Request, within: Option<Duration>) -> Result<Answer, Error> {
+        let answer = self.call(request, self.shared.owners.aim(key), within).await?;
+        self.refresh_owners_when_due(&answer);
+        Ok(answer)
     }
 }
 
@@ -147,8 +154,8 @@ impl RingClient {
     }
 
     fn write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
-        let write = Write::of_key(&self.client, method, "d", key, body);
-        RingWrite { write, consistency: Consistency::default() }
+        let write = Write::of_key(&self.client, method, "d", key.clone(), body);
+        RingWrite { write, key, consistency: Consistency::default() }
     }
 
     /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. Keys of the last seconds may
@@ -213,7 +220,7 @@ impl RingGet {
             .query_if("siblings", siblings)
             .query_if("consistency", self.consistency.parameter());
         let request = Request { waits: true, ..Request::get(target.into_string()) };
-        let answer = self.client.call(&request, Aim::Any, self.timeout).await?;
+        let answer = self.client.call_owner(key.as_str(), &request, self.timeout).await?;
         let Some(context) = answer.text(header::CONTEXT).map(str::to_owned) else {
             // Earlier releases have no such path, which says nothing about the key.
             return Err(answer.into_error(false, Server::Node));
@@ -264,7 +271,7 @@ impl RingWrite {
         self.write.header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
         let (client, timeout) = (self.write.client.clone(), self.write.timeout);
         let request = Request { repeatable: true, says_age: true, ..self.write.into_request()? };
-        let answer = client.call(&request, Aim::Any, timeout).await?;
+        let answer = client.call_owner(&self.key, &request, timeout).await?;
         let copies = answer.text(header::COPIES).and_then(|copies| copies.split_once('/'));
         let copies = copies.and_then(|(copies, owners)| Some((copies.parse().ok()?, owners.parse().ok()?)));
         let (Some(context), Some((copies, owners))) = (answer.text(header::CONTEXT), copies) else {

@@ -3,7 +3,7 @@
 //!
 //! Reads stay with one node while it answers. This keeps connections open, and later reads need not wait for earlier
 //! revisions. Each client starts at a random node. Writes go to the leader if it is known, because other nodes forward
-//! them.
+//! them. For the same reason, requests to the ring go to the first owner of their key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub(super) enum Aim {
     Any,
     /// The leader, or any node while the leader is unknown.
     Leader,
+    /// The first of these owners of a key that works from here, or else any node.
+    Owners([Option<Uuid>; 3]),
 }
 
 /// The known addresses.
@@ -51,12 +53,15 @@ struct Known {
     failures: u32,
     /// Paused until then.
     until: Option<Instant>,
+    /// It has failed since the cluster last listed it, so it is not preferred as an owner. Forwarding costs much less than
+    /// waiting for it again.
+    is_suspect: bool,
 }
 
 impl Routes {
     /// Starts with the addresses that the user gave. `chance` chooses the first one.
     pub(super) fn new(given: impl IntoIterator<Item = Endpoint>, chance: usize) -> Self {
-        let known = |endpoint| Known { endpoint, id: None, given: true, failures: 0, until: None };
+        let known = |endpoint| Known { endpoint, id: None, given: true, failures: 0, until: None, is_suspect: false };
         let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(known).collect();
         Self { current: chance.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable: None }
     }
@@ -74,10 +79,8 @@ impl Routes {
 
     /// Returns the best address for a request. If all are paused, it is the one whose pause ends first.
     pub(super) fn pick(&self, aim: Aim, now: Instant) -> Option<Endpoint> {
-        if aim == Aim::Leader
-            && let Some(leader) = self.leader().filter(|known| known.usable(now))
-        {
-            return Some(leader.endpoint.clone());
+        if let Some(preferred) = self.preferred(aim, |known| known.usable(now)) {
+            return Some(preferred.endpoint.clone());
         }
         let in_turn = || (0..self.known.len()).map(|step| &self.known[(self.current + step) % self.known.len()]);
         let best = in_turn().find(|known| known.usable(now)).or_else(|| in_turn().min_by_key(|known| known.until));
@@ -87,11 +90,27 @@ impl Routes {
     /// Returns the best address that is neither paused nor in `asked`.
     pub(super) fn pick_another(&self, aim: Aim, now: Instant, asked: &[Endpoint]) -> Option<Endpoint> {
         let fit = |known: &&Known| known.usable(now) && !asked.contains(&known.endpoint);
-        let leader = self.leader().filter(|_| aim == Aim::Leader).filter(fit);
-        let best = leader.or_else(|| {
+        let best = self.preferred(aim, fit).or_else(|| {
             (0..self.known.len()).map(|step| &self.known[(self.current + step) % self.known.len()]).find(fit)
         });
         best.map(|known| known.endpoint.clone())
+    }
+
+    /// The best node that is `fit` and need not forward the request.
+    fn preferred(&self, aim: Aim, fit: impl Fn(&&Known) -> bool) -> Option<&Known> {
+        match aim {
+            Aim::Any => None,
+            Aim::Leader => self.leader().filter(fit),
+            Aim::Owners(owners) => owners
+                .into_iter()
+                .flatten()
+                .find_map(|id| self.known.iter().find(|known| known.id == Some(id) && !known.is_suspect && fit(known))),
+        }
+    }
+
+    /// Whether an address of this node is known.
+    pub(super) fn knows(&self, id: Uuid) -> bool {
+        self.known.iter().any(|known| known.id == Some(id))
     }
 
     /// Whether any address is not paused.
@@ -107,6 +126,9 @@ impl Routes {
         if aim == Aim::Leader {
             self.leader = None;
         }
+        if let (Aim::Owners(_), Some(index)) = (aim, self.index(endpoint)) {
+            self.known[index].is_suspect = true;
+        }
     }
 
     fn leader(&self) -> Option<&Known> {
@@ -118,9 +140,9 @@ impl Routes {
         self.leader.is_some() && self.leader().is_none() && self.leader != self.unreachable
     }
 
-    /// Whether an address is known and not paused.
+    /// Whether an address is known, and neither paused nor suspect.
     pub(super) fn is_usable(&self, endpoint: &str, now: Instant) -> bool {
-        self.index(endpoint).is_some_and(|index| self.known[index].usable(now))
+        self.index(endpoint).is_some_and(|index| self.known[index].usable(now) && !self.known[index].is_suspect)
     }
 
     /// Notes an answer, with the ids of the node and of its leader.
@@ -147,6 +169,7 @@ impl Routes {
         }
         let known = &mut self.known[index];
         let pause = FIRST_PAUSE.saturating_mul(1 << known.failures.min(16)).min(LONGEST_PAUSE);
+        known.is_suspect = true;
         known.failures = known.failures.saturating_add(1);
         known.until = Some(now + pause.mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0));
         if index == self.current {
@@ -162,13 +185,14 @@ impl Routes {
         self.known.retain(|known| !complete || named(known));
         for (id, endpoint) in listed {
             match self.index(endpoint) {
-                Some(index) => self.known[index].id = Some(*id),
+                Some(index) => (self.known[index].id, self.known[index].is_suspect) = (Some(*id), false),
                 None if self.known.len() < MAX_ENDPOINTS => self.known.push(Known {
                     endpoint: endpoint.clone(),
                     id: Some(*id),
                     given: false,
                     failures: 0,
                     until: None,
+                    is_suspect: false,
                 }),
                 None => {}
             }
@@ -238,6 +262,22 @@ mod tests {
         assert_eq!(routes.pick(Aim::Any, now), Some(at(1)), "reads stay");
         routes.failed(&at(3), now, 1.0);
         assert_eq!(routes.pick(Aim::Leader, now), Some(at(1)));
+    }
+
+    #[test]
+    fn a_failed_owner_is_passed_over_until_it_is_listed_again() {
+        let (mut routes, now) = (three(), Instant::now());
+        let (id, later) = (Uuid::from_u128, now + LONGEST_PAUSE);
+        let (aim, listed) = (Aim::Owners([9, 3, 2].map(|node| Some(id(node)))), [(id(2), at(2)), (id(3), at(3))]);
+        routes.take_over(&listed, None, true);
+        assert_eq!(routes.pick(aim, now), Some(at(3)), "the first owner has no address");
+        assert_eq!(routes.pick_another(aim, now, &[at(3)]), Some(at(2)));
+        routes.failed(&at(3), now, 1.0);
+        assert_eq!(routes.pick(aim, later), Some(at(2)));
+        routes.avoid(&at(2), aim);
+        assert_eq!(routes.pick(aim, later), Some(at(1)), "any node forwards");
+        routes.take_over(&listed, None, true);
+        assert_eq!(routes.pick(aim, later), Some(at(3)));
     }
 
     #[test]

@@ -81,6 +81,7 @@ pub(crate) fn ring(status: u16, siblings: usize, body: &str) -> Action {
         ("Muster-Node", id(1)),
         ("Muster-Context", "seen".to_owned()),
         ("Muster-Siblings", siblings.to_string()),
+        ("Muster-Layout", "1".to_owned()),
         ("Muster-Copies", "2/3".to_owned()),
     ];
     Action::Answer(status, headers, body.to_owned())

@@ -17,13 +17,14 @@ const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not
 #[derive(Debug)]
 pub(super) struct Figures {
     outcomes: [AtomicU64; OUTCOMES.len()],
+    forwarded: AtomicU64,
     exchanged: AtomicU64,
 }
 
 impl Figures {
     pub(super) fn new() -> Self {
         let outcomes = std::array::from_fn(|_| AtomicU64::new(0));
-        Self { outcomes, exchanged: AtomicU64::new(0) }
+        Self { outcomes, forwarded: AtomicU64::new(0), exchanged: AtomicU64::new(0) }
     }
 
     /// Counts a client's request that has ended.
@@ -37,6 +38,11 @@ impl Figures {
             Err(RingError::Storage(_)) => 5,
         };
         self.outcomes[outcome].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts an attempt to have another node carry out a client's request.
+    pub(super) fn forwarded(&self) {
+        self.forwarded.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts records that differed between this node and another owner.
@@ -69,6 +75,11 @@ impl Ring {
         for (outcome, count) in OUTCOMES.iter().zip(&self.figures.outcomes) {
             into.sample(name, &[("outcome", outcome)], count.load(Ordering::Relaxed));
         }
+        into.counter(
+            "muster_ring_forwarded_requests_total",
+            "Reads and writes of the ring that this node forwarded to an owner. Each attempt counts.",
+            self.figures.forwarded.load(Ordering::Relaxed),
+        );
         into.counter(
             "muster_ring_repaired_records_total",
             "Records of the ring that differed between this node and another owner, and were merged.",

@@ -79,6 +79,7 @@ impl Ring {
         if owner == self.me {
             return self.coordinate(request, this_try).await;
         }
+        self.figures.forwarded();
         let (is_write, timeout) = (request.change.is_some(), request.timeout);
         // The rest of the time is for the answer, so that a refusal does not become an unknown outcome.
         request.timeout -= timeout / 10;

@@ -1,18 +1,18 @@
 //! `/cluster/ring`: which nodes own the ring, what is moving, and why deletes are kept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
-use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring, RingNode};
+use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
 use muster_ring::layout::NO_DATA;
 use muster_ring::{Layout, NodeNumber, Record};
 
 use super::error::ApiError;
-use super::query::Query;
+use super::query::{Query, bad};
 use super::state::AppState;
 use super::{answer, cluster};
 use crate::metrics::Text;
@@ -22,10 +22,14 @@ use crate::ring::RingError;
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let key = query.text("key").map(|key| Key::new(key.as_ref())).transpose()?;
+    let show = query.text("show");
     query.finish()?;
-    match key {
-        Some(key) => Ok(answer::ok(&owners(app, &key).await?)),
-        None => Ok(answer::ok(&overview(app).await?)),
+    match (key, show.as_deref()) {
+        (Some(key), None) => Ok(answer::ok(&owners(app, &key).await?)),
+        (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
+        (None, None) => Ok(answer::ok(&overview(app).await?)),
+        (None, Some("slots")) => Ok(answer::ok(&slot_table(&app.ring.layout()))),
+        (None, Some(other)) => Err(bad("show", other, "write slots, or leave it out")),
     }
 }
 
@@ -63,6 +67,15 @@ async fn owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
         behind: behind.map(|(node, _)| name(node)).collect(),
         silent: silent.map(|(node, _)| name(node)).collect(),
     })
+}
+
+fn slot_table(layout: &Layout) -> SlotTable {
+    let serving: BTreeSet<&NodeNumber> = layout.slots.iter().flat_map(|slot| slot.readers()).collect();
+    let members = layout.members.iter().filter(|(number, _)| serving.contains(number));
+    let (numbers, nodes): (Vec<NodeNumber>, _) = members.map(|(number, member)| (*number, member.id)).unzip();
+    let index = |node: &NodeNumber| numbers.binary_search(node).ok();
+    let slots = layout.slots.iter().map(|slot| slot.readers().iter().filter_map(index).collect()).collect();
+    SlotTable { version: layout.version, ring: layout.ring, nodes, slots }
 }
 
 async fn overview(app: &AppState) -> Result<Ring, RingError> {

@@ -190,6 +190,7 @@ mod tests {
             ("Ring", json!(ring::Ring::default())),
             ("KeptDeletes", json!(ring::KeptDeletes { oldest_ms: 0, reason: String::new() })),
             ("RingNode", json!(ring_node)),
+            ("SlotTable", json!(ring::SlotTable::default())),
             ("KeyOwners", json!(owners)),
             ("Siblings", json!(ring::Siblings { context: String::new(), siblings: vec![] })),
             ("Sibling", json!(ring::Sibling { value: None, content_type: None })),

@@ -29,6 +29,7 @@ use crate::ring::{COPIES, Change, Found, Keys, RingRequest};
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
 const STORED: HeaderName = HeaderName::from_static(muster::COPIES);
+const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
 /// The context of a client that has read nothing: its value is added to those that are there.
 const NOTHING: &str = "none";
 
@@ -62,7 +63,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         }
         _ => ApiError::no_such_key().into_response(),
     };
-    describe(response.headers_mut(), &found);
+    describe(app, response.headers_mut(), &found);
     Ok(response)
 }
 
@@ -157,12 +158,13 @@ async fn write(
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
     let written = RingWritten { key: name, context: found.record.vector().to_context(), copies: found.copies };
     let mut response = answer::json(StatusCode::OK, &written);
-    describe(response.headers_mut(), &found);
+    describe(app, response.headers_mut(), &found);
     Ok(response)
 }
 
-/// Says which versions there are, and how many owners have them.
-fn describe(headers: &mut HeaderMap, found: &Found) {
+/// Says which versions there are, how many owners have them, and which layout this node uses.
+fn describe(app: &AppState, headers: &mut HeaderMap, found: &Found) {
+    headers.insert(LAYOUT, HeaderValue::from(app.ring.layout().version));
     let context = found.record.vector().to_context();
     headers.insert(CONTEXT, HeaderValue::from_str(&context).unwrap_or(HeaderValue::from_static(NOTHING)));
     if found.record.versions().len() > 1 {
