@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_client::api::ring::{KeyOwners, Ring, Siblings};
+use muster_client::http::RingEntry;
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::Answer;
@@ -102,6 +103,29 @@ async fn concurrent_values_stay_until_a_write_replaces_them() {
     }
     let conditional = cluster.http.put(at(&cluster, 0, "/d/colour"), "x").header("if-match", "\"1\"");
     assert!(conditional.send().await.unwrap().text().contains("use_kv"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_library_resolves_siblings() {
+    let cluster = Cluster::start(1).await;
+    let ring = cluster.client().ring();
+    let add = async |value: &str| ring.put("cart", value).content_type("a/b").context("none").await.unwrap();
+    let join = |all: Vec<RingEntry>| Some(all.into_iter().filter_map(|entry| entry.value).flatten().collect());
+    add("a").await;
+    add("b").await;
+    let merged = ring.get("cart").resolve(join).await.unwrap();
+    assert_eq!((merged.value.as_deref(), merged.content_type.as_deref()), (Some(&b"ba"[..]), Some("a/b")));
+    assert_eq!(ring.get("cart").resolve(|_| panic!("there is one value")).await.unwrap(), merged);
+    add("c").await;
+    let disturbed = ring.get("cart").resolve(|all| {
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(add("unseen")));
+        join(all)
+    });
+    ring.put("cart", "next").context(disturbed.await.unwrap().context).await.unwrap();
+    let all = ring.get("cart").siblings().await.unwrap();
+    assert!(all.iter().any(|entry| entry.value.as_deref() == Some(b"unseen")), "{all:?}");
+    ring.get("cart").resolve(|_| None).await.unwrap();
+    assert_eq!(get(&cluster, 0, "cart").await.status, 404);
 }
 
 #[tokio::test(flavor = "multi_thread")]

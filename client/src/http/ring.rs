@@ -134,7 +134,7 @@ impl Client {
 
 impl RingClient {
     /// Reads a key. Of concurrent values, the result is the latest, and a write with its context replaces the others
-    /// unseen. [`RingGet::siblings`] returns all.
+    /// unseen. [`RingGet::siblings`] returns all, and [`RingGet::resolve`] merges them.
     pub fn get(&self, key: impl Into<String>) -> RingGet {
         let key = Key::new(key).map_err(|error| Error::Invalid(error.to_string()));
         RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
@@ -211,6 +211,42 @@ impl RingGet {
             Ok(entries) if !entries.is_empty() => Ok(entries),
             _ => Err(answer.garbled(false, "invalid values".to_owned())),
         }
+    }
+
+    /// Reads the key. If it has several values, this replaces them with the result of `merge`, and returns that.
+    ///
+    /// `merge` receives the [siblings](Self::siblings). It returns `None` to delete the key. The new value has the content
+    /// type of the latest one. The consistency and the time-out apply to the read, and again to the write.
+    ///
+    /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1. The returned context
+    /// then names only the values that were merged, so that the next write replaces no unseen value.
+    ///
+    /// ```no_run
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let read = client.ring().get("cart/7");
+    /// let cart = read.resolve(|carts| Some(carts.into_iter().filter_map(|cart| cart.value).flatten().collect())).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn resolve(self, merge: impl FnOnce(Vec<RingEntry>) -> Option<Vec<u8>>) -> Result<RingEntry, Error> {
+        let (ring, consistency, timeout) = (self.client.ring(), self.consistency, self.timeout);
+        let mut siblings = self.siblings().await?;
+        if siblings.len() == 1 {
+            return Ok(siblings.remove(0));
+        }
+        let latest = siblings.iter().find(|sibling| sibling.value.is_some()).unwrap_or(&siblings[0]);
+        let RingEntry { key, content_type, context, .. } = latest.clone();
+        let value = merge(siblings).map(Bytes::from);
+        let content_type = content_type.filter(|_| value.is_some());
+        let method = if value.is_some() { Method::PUT } else { Method::DELETE };
+        let mut change = ring.write(method, key.clone(), value.clone().unwrap_or_default());
+        change.write.timeout = timeout;
+        if let Some(content_type) = &content_type {
+            change = change.content_type(content_type);
+        }
+        let stored = change.context(&context).consistency(consistency).await?;
+        let context = if stored.siblings == 1 { stored.context } else { context };
+        Ok(RingEntry { key, value, content_type, siblings: stored.siblings, context })
     }
 
     /// Returns the answer, also as the latest value.
