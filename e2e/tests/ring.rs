@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_client::Client;
-use muster_client::api::ring::{KeyOwners, Ring, Siblings};
+use muster_client::api::ring::{KeyOwners, Repair, Ring, Siblings};
 use muster_client::http::RingEntry;
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
@@ -171,6 +171,15 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
         put(&cluster, 0, key, "new").await;
     }
     assert_eq!(owners(&cluster, &keys[0]).await.silent, ["n3"]);
+    let repairs = async |cluster: &Cluster| -> Vec<Repair> {
+        let shown = run("muster", &["ring", "-o", "json", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
+        serde_json::from_str::<Ring>(&shown.out).unwrap().nodes.iter().filter_map(|node| node.repair).collect()
+    };
+    eventually("the two others show a hint for each key", SOON, async || {
+        let [one, other] = repairs(&cluster).await[..] else { return None };
+        (one.hints + other.hints >= 50).then_some(())
+    })
+    .await;
     cluster.nodes[2].start().await;
     eventually("the node has all keys by itself", LATER, async || {
         for key in &keys {
@@ -178,6 +187,12 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
             (own.body == b"new").then_some(())?;
         }
         Some(())
+    })
+    .await;
+    eventually("the nodes show the repair", LATER, async || {
+        let all = repairs(&cluster).await;
+        let is_done = all.iter().all(|node| node.hints == 0) && all.iter().map(|node| node.repaired).sum::<u64>() >= 50;
+        (is_done && all.iter().any(|node| node.keys == 50 && node.compared_ms.is_some())).then_some(())
     })
     .await;
 }

@@ -334,10 +334,12 @@ fn the_ring_shows_its_owners_and_moves() {
     let node = |id: &str, name: &str, alive: bool, slots: u64, target: u64| json!({"id": id, "name": name, "alive": alive, "slots": slots, "target": target, "filling": 0, "settled_ms": 0});
     let mut nodes = [node(A, "n1", true, 1024, 768), node(B, "n2", false, 768, 768), node(C, "n3", true, 256, 768)];
     nodes[1]["zone"] = json!("<b>");
+    nodes[0]["repair"] = json!({"keys": 1200, "repaired": 7, "hints": 1, "compared_ms": 9000});
+    nodes[2]["repair"] = json!({"keys": 1, "repaired": 0, "hints": 0, "compared_ms": null});
     let ring = json!({"version": 5, "copies": 2, "slots": 1024, "moving": 128, "waiting": 384, "unchanged_ms": 20,
         "unavailable": 0, "failures_tolerated": 0, "horizon_ms": 0, "nodes": nodes,
         "kept_deletes": {"oldest_ms": 259_200_000, "reason": "n2 is away"}});
-    answers.insert("/cluster/ring", (200, ring));
+    answers.insert("/cluster/ring?show=repair", (200, ring));
     let Some(dom) = rendered("ring", stage(answers)) else { return };
     assert_eq!(text(&dom, "ring-slots"), "1,024 slots");
     assert_eq!(text(&dom, "ring-moves"), "77 % in place");
@@ -346,9 +348,9 @@ fn the_ring_shows_its_owners_and_moves() {
     assert_eq!(deletes, "for 3 d deletes have been kept: n2 is away");
     let owners = text(&dom, "owners");
     for words in [
-        "n1 1,024 slots, 50.0 %, gives away 256",
+        "n1 1,024 slots, 50.0 %, gives away 256 1,200 keys, 7 repaired, compared 9 s ago, other owners have missed 1 write",
         "n2 zone &lt;b&gt;, away, 768 slots, 37.5 %",
-        "n3 256 slots, 12.5 %, receives 512",
+        "n3 256 slots, 12.5 %, receives 512 1 key, 0 repaired, not compared yet",
     ] {
         assert!(owners.contains(words), "{words}: {owners}");
     }

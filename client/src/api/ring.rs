@@ -101,6 +101,21 @@ pub struct RingNode {
     /// Everything that it had before this time is at all owners; in milliseconds since 1970. The lowest of all nodes is the
     /// horizon.
     pub settled_ms: u64,
+    /// `null` if the node was not asked, or has not answered. `?show=repair` asks all nodes.
+    pub repair: Option<Repair>,
+}
+
+/// How a node keeps its data equal to that of the other owners.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repair {
+    /// Its keys, deleted ones included. After a start, it first has to count them.
+    pub keys: u64,
+    /// Records that differed from those of another owner, and that it has repaired since its start.
+    pub repaired: u64,
+    /// Writes that other owners have missed, and that it has yet to send. A key counts once for each owner.
+    pub hints: u64,
+    /// Milliseconds since its last complete comparison with all other owners began; `null`: none since its start.
+    pub compared_ms: Option<u64>,
 }
 
 /// The answer to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.

@@ -170,6 +170,11 @@ impl RingClient {
         self.client.look("/cluster/ring").await
     }
 
+    /// Returns the layout with the state of each node's repair. For that, the answering node asks all others.
+    pub async fn layout_with_repair(&self) -> Result<Ring, Error> {
+        self.client.look("/cluster/ring?show=repair").await
+    }
+
     /// Forgets the data of a member that is gone for good, so that the others can remove old tombstones. Refused while the
     /// member is alive or still owns slots. If it returns, it sets its data of the ring aside.
     pub async fn forget(&self, member: Uuid) -> Result<(), Error> {

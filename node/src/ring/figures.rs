@@ -3,15 +3,21 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_client::api::ring::Repair;
 use muster_cluster::world;
+use uuid::Uuid;
 
+use super::clock;
 use super::service::Ring;
-use super::wire::{Found, RingError};
+use super::wire::{Found, RingAnswer, RingCall, RingError};
 use crate::metrics::{Kind, Text};
 use crate::storage::state::StateError;
 
 /// The outcomes of requests: `ok`, or the code of the error that the client receives.
 const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not_ready", "internal"];
+
+/// How long another node may take to send its figures. It has them in memory.
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Counts requests and repairs.
 #[derive(Debug)]
@@ -66,6 +72,28 @@ impl Ring {
         let oldest = self.store().await.and_then(|store| store.oldest_tombstone()).map_err(failed)?;
         // The last 16 bits of a timestamp are a counter.
         Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(timestamp >> 16))))
+    }
+
+    /// Asks a node for the state of its repair. `None`: it does not answer.
+    pub(crate) async fn repair_of(&self, id: Uuid) -> Option<Repair> {
+        let answer = if id == self.me {
+            self.own_figures()
+        } else {
+            self.calls.call(id, RingCall::Figures, PATIENCE).await.ok()?
+        };
+        let RingAnswer::Figures { keys, repaired, hints, compared_ms } = answer else { return None };
+        Some(Repair { keys, repaired, hints, compared_ms })
+    }
+
+    /// Answers [`RingCall::Figures`].
+    pub(super) fn own_figures(&self) -> RingAnswer {
+        let compared = self.settled.load(Ordering::Relaxed);
+        RingAnswer::Figures {
+            keys: self.records(),
+            repaired: self.figures.exchanged.load(Ordering::Relaxed),
+            hints: self.hints.count(),
+            compared_ms: (compared > 0).then(|| clock().saturating_sub(compared) >> 16),
+        }
     }
 
     /// Adds the counters to `/metrics`.

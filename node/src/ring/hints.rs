@@ -37,6 +37,11 @@ impl Hints {
         }
     }
 
+    /// The number of hints for all owners.
+    pub(super) fn count(&self) -> u64 {
+        self.0.lock().values().map(|keys| keys.len() as u64).sum()
+    }
+
     fn take_some(&self, owner: NodeNumber) -> Vec<Bytes> {
         let mut hints = self.0.lock();
         let Some(keys) = hints.get_mut(&owner) else { return Vec::new() };

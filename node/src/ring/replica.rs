@@ -32,6 +32,7 @@ impl Ring {
             RingCall::Read { epoch, key, attempt, votes } => {
                 self.read_copy(epoch, &key, attempt, votes).await.unwrap_or_else(failed)
             }
+            RingCall::Figures => self.own_figures(),
             RingCall::Store { horizon, epoch, key, record, offered } => {
                 self.store_copy(horizon, epoch, &key, &record, offered).await.unwrap_or_else(failed)
             }

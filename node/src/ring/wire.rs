@@ -40,6 +40,8 @@ pub(crate) enum RingCall {
     Report { settled: bool },
     /// A client's request, for an owner to carry out.
     Forward(RingRequest, Try),
+    /// Asks for the figures of the node's repair, which `muster ring` shows.
+    Figures,
 }
 
 /// A client's request.
@@ -107,6 +109,12 @@ pub(crate) enum RingAnswer {
     },
     Report(Report),
     Done(Result<Found, RingError>),
+    Figures {
+        keys: u64,
+        repaired: u64,
+        hints: u64,
+        compared_ms: Option<u64>,
+    },
 }
 
 /// A key after a request.
@@ -161,8 +169,8 @@ impl Request for RingCall {
         match self {
             // Merging a record twice changes nothing.
             Self::Store { offered, .. } => offered.is_none(),
-            Self::Ping | Self::Read { .. } | Self::Keys { .. } | Self::Report { .. } => true,
             Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(..) => false,
+            Self::Ping | Self::Read { .. } | Self::Keys { .. } | Self::Report { .. } | Self::Figures => true,
         }
     }
 

@@ -23,6 +23,10 @@ use crate::survey::{self, survey};
 ///
 /// The ring is for many independent keys. Each is on three nodes, which need no leader. Without a command, this shows
 /// which nodes own how much. A slot is a part of the keys, and SHARE is a node's part of all copies.
+///
+/// KEYS includes deleted keys that still have a tombstone. REPAIRED counts the records that the node has repaired since
+/// its start. HINTS are writes that other owners have missed, and that the node has yet to send. COMPARED says when it
+/// last compared its data with all other owners.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster ring
@@ -188,8 +192,11 @@ impl Ring {
 }
 
 async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
-    let known = client.ring().layout().await?;
-    let layout = survey::ring(&survey(client, []).await).unwrap_or(known);
+    let known = client.ring().layout_with_repair().await?;
+    let mut layout = survey::ring(&survey(client, []).await).unwrap_or_else(|| known.clone());
+    for node in &mut layout.nodes {
+        node.repair = known.nodes.iter().find(|asked| asked.id == node.id).and_then(|asked| asked.repair);
+    }
     match format {
         Format::Json => output::json(&layout)?,
         Format::Plain => {
@@ -203,7 +210,20 @@ async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
             output::line(&summary(&layout))?;
             let all: usize = layout.nodes.iter().map(|node| node.slots).sum();
             let rows: Vec<_> = layout.nodes.iter().map(|node| row(node, all)).collect();
-            output::table(["NAME", "ID", "ZONE", "STATE", "SLOTS", "SHARE", "STILL TO MOVE"], &rows, true)?;
+            let heading = [
+                "NAME",
+                "ID",
+                "ZONE",
+                "STATE",
+                "SLOTS",
+                "SHARE",
+                "STILL TO MOVE",
+                "KEYS",
+                "REPAIRED",
+                "HINTS",
+                "COMPARED",
+            ];
+            output::table(heading, &rows, true)?;
             if let Some(zones) = small_zones(&layout) {
                 output::line(&zones)?;
             }
@@ -215,7 +235,7 @@ async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn row(node: &RingNode, all: usize) -> [Cell; 7] {
+fn row(node: &RingNode, all: usize) -> [Cell; 11] {
     let name = output::escaped(node.name.as_bytes());
     let share = format!("{:.1} %", 100.0 * node.slots as f64 / all.max(1) as f64);
     let moves = match node.target.checked_sub(node.slots) {
@@ -227,7 +247,27 @@ fn row(node: &RingNode, all: usize) -> [Cell; 7] {
     let state = Cell::new(state(node.alive), tone);
     let (id, slots) = (node::short(node.id), node.slots.to_string());
     let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escaped(node.zone.as_bytes()) };
-    [name.into(), id.into(), zone.into(), state, slots.into(), share.into(), moves.into()]
+    let [keys, repaired, hints, compared] = repair(node).map(Cell::from);
+    [
+        name.into(),
+        id.into(),
+        zone.into(),
+        state,
+        slots.into(),
+        share.into(),
+        moves.into(),
+        keys,
+        repaired,
+        hints,
+        compared,
+    ]
+}
+
+fn repair(node: &RingNode) -> [String; 4] {
+    let Some(repair) = node.repair else { return ["-"; 4].map(str::to_owned) };
+    let compared = repair.compared_ms.map(|age| format!("{} ago", output::ago(Duration::from_millis(age))));
+    let compared = compared.unwrap_or_else(|| "not yet".to_owned());
+    [repair.keys.to_string(), repair.repaired.to_string(), repair.hints.to_string(), compared]
 }
 
 fn state(is_alive: bool) -> &'static str {

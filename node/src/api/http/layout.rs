@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
+use futures_util::future::join_all;
 use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
 use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
@@ -28,8 +29,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         (Some(key), None) => Ok(answer::ok(&owners(app, &key).await?)),
         (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
         (None, None) => Ok(answer::ok(&overview(app).await?)),
+        (None, Some("repair")) => Ok(answer::ok(&with_repair(app).await?)),
         (None, Some("slots")) => Ok(answer::ok(&slot_table(&app.ring.layout()))),
-        (None, Some(other)) => Err(bad("show", other, "write slots, or leave it out")),
+        (None, Some(other)) => Err(bad("show", other, "write repair or slots, or leave it out")),
     }
 }
 
@@ -78,6 +80,14 @@ fn slot_table(layout: &Layout) -> SlotTable {
     SlotTable { version: layout.version, ring: layout.ring, nodes, slots }
 }
 
+/// Only on request, because it takes a call to every live node.
+async fn with_repair(app: &AppState) -> Result<Ring, RingError> {
+    let mut ring = overview(app).await?;
+    let live = ring.nodes.iter_mut().filter(|node| node.alive);
+    join_all(live.map(|node| async move { node.repair = app.ring.repair_of(node.id).await })).await;
+    Ok(ring)
+}
+
 async fn overview(app: &AppState) -> Result<Ring, RingError> {
     let layout = app.ring.layout();
     if layout.version == 0 {
@@ -103,6 +113,7 @@ async fn overview(app: &AppState) -> Result<Ring, RingError> {
         target: of(&wanted, number),
         filling: of(&copying, number),
         settled_ms: milliseconds(member.settled),
+        repair: None,
     });
     let mut ring = Ring {
         version: layout.version,

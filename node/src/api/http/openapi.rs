@@ -158,6 +158,7 @@ mod tests {
             target: 0,
             filling: 0,
             settled_ms: 0,
+            repair: None,
         };
         let owners = ring::KeyOwners {
             key: String::new(),
@@ -190,6 +191,7 @@ mod tests {
             ("Ring", json!(ring::Ring::default())),
             ("KeptDeletes", json!(ring::KeptDeletes { oldest_ms: 0, reason: String::new() })),
             ("RingNode", json!(ring_node)),
+            ("Repair", json!(ring::Repair::default())),
             ("SlotTable", json!(ring::SlotTable::default())),
             ("KeyOwners", json!(owners)),
             ("Siblings", json!(ring::Siblings { context: String::new(), siblings: vec![] })),

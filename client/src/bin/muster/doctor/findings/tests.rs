@@ -149,6 +149,7 @@ fn the_ring_has_findings_of_its_own() {
         target: 1024,
         filling: 0,
         settled_ms: 0,
+        repair: None,
     };
     let well_ring =
         Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() };
