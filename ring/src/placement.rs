@@ -121,7 +121,8 @@ impl<'a> Plan<'a> {
         shares
     }
 
-    /// Prefers slots that have lost no other replica, so that few slots move at all.
+    /// Prefers slots that have lost no other replica, so that few slots move at all. Avoids slots of nodes below their
+    /// share: such a node cannot fill the gap, so another one would copy the slot in vain.
     fn take_from_full_nodes(&mut self) {
         let mut held: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (slot, owners) in self.slots.iter().enumerate() {
@@ -130,7 +131,8 @@ impl<'a> Plan<'a> {
             }
         }
         for (node, mut slots) in held {
-            slots.sort_by_key(|slot| (self.copies - self.slots[*slot].len(), mix(*slot as u64, node)));
+            let full = |slot: usize| self.slots[slot].iter().filter(|owner| self.missing[owner] <= 0).count();
+            slots.sort_by_cached_key(|slot| (self.copies - full(*slot), mix(*slot as u64, node)));
             let missing = self.missing.entry(node).or_default();
             for slot in slots.into_iter().take(missing.unsigned_abs() as usize) {
                 self.slots[slot].retain(|owner| *owner != node);
