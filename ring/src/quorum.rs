@@ -51,7 +51,68 @@ impl Consistency {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::layout::{Move, Slot, Step};
+
+    /// Sets of six nodes, one bit for each.
+    const SETS: u32 = 1 << 6;
+
+    fn nodes(set: u32) -> Vec<NodeNumber> {
+        (0..6).filter(|node| set & 1 << node != 0).map(NodeNumber).collect()
+    }
+
+    /// A slot before its move, at both steps, and after it.
+    fn steps(old: u32, new: u32) -> [Slot; 4] {
+        let slot = |owners, step: Option<Step>| Slot {
+            epoch: 0,
+            owners: nodes(owners),
+            next: step.map(|step| Move { owners: nodes(new), step }),
+        };
+        [slot(old, None), slot(old, Some(Step::Fill)), slot(old, Some(Step::Switch)), slot(new, None)]
+    }
+
+    /// All sets of nodes whose answers suffice.
+    fn quorums<'a>(consistency: Consistency, groups: impl IntoIterator<Item = &'a [NodeNumber]>) -> Vec<u32> {
+        let groups = Vec::from_iter(groups);
+        (0..SETS).filter(|set| consistency.is_met(groups.iter().copied(), |node| set & 1 << node.0 != 0)).collect()
+    }
+
+    /// Whether every quorum read at one step shares a node with every quorum write at another.
+    fn intersect(read: &Slot, write: &Slot) -> bool {
+        let writes = quorums(Consistency::Quorum, write.writers());
+        quorums(Consistency::Quorum, [read.readers()]).iter().all(|read| writes.iter().all(|write| read & write != 0))
+    }
+
+    proptest! {
+        #[test]
+        fn decisions_agree_with_counting(groups in prop::collection::vec(1..SETS, 1..3), count in 1..7u32) {
+            let owners: Vec<_> = groups.iter().copied().map(nodes).collect();
+            let [quorum, all, some] = [Consistency::Quorum, Consistency::All, Consistency::Count(count as usize)]
+                .map(|consistency| quorums(consistency, owners.iter().map(Vec::as_slice)));
+            for set in 0..SETS {
+                let votes = || groups.iter().map(|group| ((group & set).count_ones(), (group & !set).count_ones()));
+                prop_assert_eq!(quorum.contains(&set), votes().all(|(yes, no)| yes > no));
+                prop_assert_eq!(all.contains(&set), votes().all(|(_, no)| no == 0));
+                let by_minority = votes().any(|(yes, no)| yes >= count && 2 * count <= yes + no);
+                prop_assert_eq!(some.contains(&set), by_minority || votes().all(|(yes, no)| yes >= count || no == 0));
+            }
+        }
+
+        #[test]
+        fn quorums_of_consecutive_steps_intersect(old in 1..SETS, new in 1..SETS) {
+            for pair in steps(old, new).windows(2) {
+                prop_assert!(pair.iter().all(|read| pair.iter().all(|write| intersect(read, write))), "{pair:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_step_of_a_move_can_be_left_out() {
+        let [before, fill, switch, after] = steps(0b0111, 0b1110);
+        assert!(!intersect(&switch, &before) && !intersect(&fill, &after));
+    }
 
     /// For each set of answers of the nodes 0 to 3: whether they suffice while a slot moves between these groups.
     fn sufficient(consistency: Consistency, groups: [&[u32]; 2]) -> Vec<bool> {
