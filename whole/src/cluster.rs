@@ -15,12 +15,14 @@ use muster_node::parts::{Data, End, Parts};
 use muster_node::raft::{EngineRole, Replication};
 use muster_node::recovery::{self, Recover};
 use muster_node::storage::StorageOptions;
+use muster_ring::Layout;
 use muster_world::{Simulation, disk};
 use tempfile::TempDir;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use crate::client::Nodes;
+use crate::layouts::{Layouts, is_at_rest};
 use crate::recorder::Recorder;
 use crate::service;
 use crate::watchdog;
@@ -46,6 +48,8 @@ pub struct Cluster {
     pub requests: Nodes,
     /// The observations of the clients and nodes.
     pub recorder: Recorder,
+    /// The layouts of the ring that the nodes have used.
+    pub layouts: Layouts,
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -70,6 +74,8 @@ struct Node {
 #[derive(Debug, Default)]
 struct Process {
     replication: Weak<Replication>,
+    /// The id of the node, and the layout that it uses.
+    layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
     ended: Option<Result<End, String>>,
 }
 
@@ -98,7 +104,17 @@ impl Cluster {
         let requests = Nodes::default();
         (0..count).for_each(|node| requests.set(node, None));
         let (recorder, transfers) = (Recorder::default(), Arc::default());
-        let mut this = Self { sim, requests, recorder, nodes, clients: count, founded: false, transfers, folder };
+        let mut this = Self {
+            sim,
+            requests,
+            recorder,
+            layouts: Layouts::default(),
+            nodes,
+            clients: count,
+            founded: false,
+            transfers,
+            folder,
+        };
         this.sim.start(count, || async {});
         this
     }
@@ -235,6 +251,16 @@ impl Cluster {
         Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}, {spare:?} may fail"))
     }
 
+    /// Checks that these nodes own equal parts of the ring, and that no slot moves. A ring that does not exist is at rest.
+    ///
+    /// # Errors
+    /// A description of the current state.
+    pub fn is_ring_at_rest(&self, nodes: impl IntoIterator<Item = usize>) -> Result<(), String> {
+        let ids = nodes.into_iter().map(|node| self.identity(node).ok_or_else(|| format!("n{node} does not run")));
+        let ids = ids.collect::<Result<_, _>>()?;
+        self.layouts.latest().map_or(Ok(()), |layout| is_at_rest(layout, &ids))
+    }
+
     /// Starts a transfer of the leadership to any node.
     pub fn transfer(&mut self) {
         let Some(leader) = self.leader() else { return };
@@ -284,7 +310,14 @@ impl Cluster {
             if self.sim.runs(node) && !self.sim.is_powered(node) {
                 self.stop(node, true);
             }
-            let ended = self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner).ended.take();
+            let mut process = self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some((id, layout)) = &mut process.layout
+                && matches!(layout.has_changed(), Ok(true))
+            {
+                self.layouts.note(*id, &layout.borrow_and_update());
+            }
+            let ended = process.ended.take();
+            drop(process);
             match ended {
                 None => {}
                 Some(Ok(End::RolledBack)) => {
@@ -325,7 +358,11 @@ async fn run(
     let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
     let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
     let parts = Parts::start(&flags, data, (udp, tcp), flags.http.address, None).await.map_err(|error| text(&error))?;
-    process.lock().unwrap_or_else(PoisonError::into_inner).replication = Arc::downgrade(&parts.replication);
+    *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
+        replication: Arc::downgrade(&parts.replication),
+        layout: Some((parts.replication.view.me(), parts.simulated_ring().layouts())),
+        ended: None,
+    };
     tokio::spawn(service::serve(parts.keyspace.clone(), parts.simulated_ring(), requests));
     tokio::spawn(record_leader(parts.replication.clone(), recorder));
     parts.run().await.map_err(|error| text(&error))

@@ -46,6 +46,11 @@ impl Counters {
         }
     }
 
+    /// The id that a node had, if its process ran.
+    pub(crate) fn identity(&self, node: usize) -> Option<Uuid> {
+        self.nodes[node].identity
+    }
+
     /// The disturbances on these paths since `before`.
     fn disturbances_since(&self, before: &Self, paths: &[Path]) -> Disturbances {
         let mut sum = Disturbances::default();

@@ -65,11 +65,12 @@ mod simulated {
                 report.log.iter().for_each(|line| println!("{line}"));
             }
             println!(
-                "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring, {} violations",
+                "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
                 report.trace,
                 report.length,
                 report.record.counts(),
                 report.record.ring.len(),
+                report.situations,
                 report.violations.len()
             );
             report.unserved.iter().for_each(|line| println!("  not served: {line}"));

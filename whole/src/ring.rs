@@ -9,11 +9,14 @@ use muster_e2e::torture::operation::Micros;
 use muster_e2e::torture::record;
 use muster_e2e::torture::ring::{RingAnswer, RingExecutor, RingOperation, RingWrite, play};
 use muster_ring::Record;
+use muster_ring::quorum::Consistency;
 use uuid::Uuid;
 
 use crate::client::{NoAnswer, Nodes};
+use crate::cluster::Cluster;
 use crate::faults::Fault;
 use crate::recorder::Recorder;
+use crate::scene::{Answer, spawn};
 use crate::service::{Request, RingCopy};
 
 /// A client of the ring keyspace.
@@ -25,11 +28,25 @@ pub struct RingClient {
     pub nodes: Nodes,
     /// Records the operations.
     pub recorder: Recorder,
+    /// How many owners have to answer.
+    pub consistency: Consistency,
     /// Reads only the copy of one node, like a server that does not ask a majority. The judges must find this.
     pub reads_one_copy: bool,
 }
 
 impl RingClient {
+    /// A client that asks for majorities, and adds its operations to the cluster's record.
+    pub fn new(cluster: &Cluster, number: usize) -> Self {
+        let (nodes, recorder) = (cluster.requests.clone(), cluster.recorder.clone());
+        Self { number, nodes, recorder, consistency: Consistency::Quorum, reads_one_copy: false }
+    }
+
+    /// Reads a key through a node, or writes it, without waiting for the answer.
+    pub fn begin(&self, cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Answer<RingAnswer> {
+        let (client, key) = (self.clone(), key.to_owned());
+        spawn(cluster, async move { client.perform(node, &key, write).await })
+    }
+
     /// Reads, writes and deletes keys until `stop` is set.
     pub async fn work(self, seed: u64, stop: Arc<AtomicBool>) {
         play(&self, seed, &stop).await;
@@ -75,7 +92,11 @@ impl RingExecutor for RingClient {
         let (client, key, began) = (self.number, key.to_owned(), self.recorder.now());
         let answer = match self.reads_one_copy && write.is_none() {
             true => Ok(self.read_copy(asked, &key).await),
-            false => self.nodes.send(asked, |answer| Request::Ring(key.clone(), write.clone(), answer)).await,
+            false => {
+                self.nodes
+                    .send(asked, |answer| Request::Ring(key.clone(), write.clone(), self.consistency, answer))
+                    .await
+            }
         };
         let answer = answer.unwrap_or_else(|NoAnswer { why, may_apply }| match may_apply && write.is_some() {
             true => RingAnswer::Unknown(why.to_owned()),
@@ -86,6 +107,20 @@ impl RingExecutor for RingClient {
         self.recorder.with(|record| record.ring.push(done));
         answer
     }
+}
+
+/// Asks all running nodes for the records on their disks.
+///
+/// # Errors
+/// If a node stops by itself.
+pub fn copies(cluster: &mut Cluster) -> Result<BTreeMap<Uuid, RingCopy>, String> {
+    let mut copies = BTreeMap::new();
+    for node in 0..cluster.count() {
+        let client = RingClient::new(cluster, node);
+        let copy = spawn(cluster, async move { client.copy(node).await }).try_wait(cluster)?;
+        copies.extend(cluster.identity(node).zip(copy));
+    }
+    Ok(copies)
 }
 
 /// Checks that all owners of each key have the same record, and that no other node has one.

@@ -1,25 +1,28 @@
 //! One run: the nodes form a cluster, clients use it while faults happen, and the judges check the record.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use muster_e2e::judges::{self, Violation};
 use muster_e2e::torture::client::Control as ClientControl;
 use muster_e2e::torture::operation::{Call, Condition, Freshness, Seen};
 use muster_e2e::torture::record::{Copy, Injection, Record};
 use muster_e2e::torture::script::{Executor, Script};
+use muster_ring::Step;
 use muster_world::Millis;
 
 use crate::client::Worker;
 use crate::cluster::Cluster;
 use crate::faults::{ALL, Fault, isolate, repair};
-use crate::ring::{RingClient, are_equal, unserved};
+use crate::ring::{RingClient, are_equal, copies, unserved};
+use crate::ring_faults::{RingFaults, Situation};
+use crate::scene::spawn;
 use crate::watchdog;
 
 /// After a fault, every node must accept writes within this time. The torture test has the same limit.
 const RECOVERY_LIMIT: Millis = 30_000;
-/// All nodes must be voters again within this time.
+/// All nodes must be voters again within this time. The same limit holds for the moves of the ring.
 const COMPLETE_LIMIT: Millis = 60_000;
 /// The replicas of the ring must be equal again within this time. They compare their records every 10 s.
 const EQUAL_LIMIT: Millis = 60_000;
@@ -29,6 +32,9 @@ const LAST_OPERATIONS: Millis = 10_000;
 const TWO_CLUSTERS: Millis = 4_000;
 /// The number of attempts to list the keys of the nodes.
 const LIST_ATTEMPTS: usize = 4;
+
+/// In one of this many runs with more than three nodes, the last node joins while clients write.
+const LATE_JOIN: u64 = 4;
 
 /// The settings of a run.
 #[derive(Debug, Clone, Default)]
@@ -61,6 +67,8 @@ pub struct Report {
     pub violations: Vec<Violation>,
     /// Requests to the ring that should have succeeded. This is no violation yet.
     pub unserved: Vec<String>,
+    /// The faults of the ring that have occurred.
+    pub situations: BTreeSet<Situation>,
     /// A hash of all packets and answers. It is the same for identical runs.
     pub trace: u64,
     /// The hash after each millisecond. It shows where two runs begin to differ.
@@ -75,12 +83,11 @@ pub struct Report {
 pub fn run(plan: &Plan) -> Report {
     watchdog::begin(plan.seed);
     let mut run = Run::new(plan);
-    let mut violations = Vec::new();
-    if let Err(what) = run.execute(plan) {
+    let mut violations = run.execute(plan).unwrap_or_else(|what| {
         run.log(format!("the run fails: {what}"));
-        violations.push(Violation { judge: "run", what });
         run.list_remaining_data();
-    }
+        vec![Violation { judge: "run", what }]
+    });
     let record = run.cluster.recorder.with(std::mem::take);
     // A failed run is judged as well, because the failure may hide a lost write.
     let mut judged = judges::judge(&record);
@@ -89,10 +96,11 @@ pub fn run(plan: &Plan) -> Report {
         judged.retain(|violation| violation.judge != "durable");
     }
     violations.extend(judged);
+    violations.extend(run.cluster.layouts.judge());
     run.cluster.sim.note(format!("{:?} {:?}", record.operations, record.ring));
     let (trace, traces) = (run.cluster.sim.trace(), run.cluster.sim.traces().to_vec());
-    let unserved = unserved(&record);
-    Report { violations, unserved, trace, traces, log: run.log, length: muster_world::now(), record }
+    let (unserved, situations) = (unserved(&record), run.ring.situations);
+    Report { violations, unserved, situations, trace, traces, log: run.log, length: muster_world::now(), record }
 }
 
 struct Run {
@@ -102,23 +110,37 @@ struct Run {
     stop: Arc<AtomicBool>,
     log: Vec<String>,
     probes: usize,
+    ring: RingFaults,
 }
 
 impl Run {
     fn new(plan: &Plan) -> Self {
         let count = 3 + usize::try_from(plan.seed % 3).unwrap_or(0);
         let cluster = Cluster::new(plan.seed, count);
-        Self { cluster, control: plan.control, stop: Arc::default(), log: Vec::new(), probes: 0 }
+        Self {
+            cluster,
+            control: plan.control,
+            stop: Arc::default(),
+            log: Vec::new(),
+            probes: 0,
+            ring: RingFaults::default(),
+        }
     }
 
-    fn execute(&mut self, plan: &Plan) -> Result<(), String> {
+    /// Returns the violations that the record cannot show.
+    fn execute(&mut self, plan: &Plan) -> Result<Vec<Violation>, String> {
         let count = self.cluster.count();
-        for node in 0..count {
+        let joins_late = count > 3 && plan.seed.is_multiple_of(LATE_JOIN) && plan.control.is_none();
+        for node in 0..count - usize::from(joins_late) {
             self.cluster.start(node);
             let pause = self.cluster.sim.draw(0..300);
             self.run_for(pause)?;
         }
-        self.wait_until_complete("the start")?;
+        if joins_late {
+            self.wait_until("three voters", |cluster| (cluster.voters() >= 3).then_some(()).ok_or("fewer".to_owned()))?;
+        } else {
+            self.wait_until_complete("the start")?;
+        }
         self.cluster.set_founded();
         // The judges count revisions from here on.
         let begin = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
@@ -135,6 +157,9 @@ impl Run {
             let client = self.ring_client(number);
             self.cluster.sim.spawn(self.cluster.clients(), client.work(plan.seed, self.stop.clone()));
         }
+        if joins_late {
+            self.join(count - 1)?;
+        }
         if self.control == Some(Control::WrongRecovery) {
             self.recover_wrongly()?;
         } else {
@@ -143,8 +168,27 @@ impl Run {
         self.stop_clients()?;
         self.wait_until_complete("all faults")?;
         self.list_all_data()?;
+        self.wait_until_at_rest()?;
         self.wait_until_equal()?;
-        self.wait_for(self.ring_client(count).read_all())
+        spawn(&self.cluster, self.ring_client(count).read_all()).try_wait(&mut self.cluster)?;
+        self.ring.judge(&mut self.cluster)
+    }
+
+    /// Starts a node once the ring has data, and waits until slots move. The first fault then meets the move.
+    fn join(&mut self, node: usize) -> Result<(), String> {
+        self.wait_until("a ring", |cluster| cluster.layouts.latest().map(drop).ok_or("no layout".to_owned()))?;
+        let pause = self.cluster.sim.draw(100..900);
+        self.run_for(pause)?;
+        self.cluster.start(node);
+        let ended = self.cluster.recorder.now();
+        self.wait_until("a move", |cluster| fills(cluster).then_some(()).ok_or("no slot is copied".to_owned()))?;
+        self.ring.situations.insert(Situation::NodeJoins);
+        // This explains why requests to the node have failed so far.
+        let (fault, on, evidence) = ("LateJoin".to_owned(), format!("n{node}"), "slots move".to_owned());
+        let injection =
+            Injection { fault, on, began: 0, ended, recovered: Some(self.cluster.recorder.now()), evidence };
+        self.cluster.recorder.with(|record| record.injections.push(injection));
+        Ok(())
     }
 
     fn inject_faults(&mut self, faults: &[Fault]) -> Result<(), String> {
@@ -241,14 +285,31 @@ impl Run {
     /// Injects one fault, or two that overlap.
     fn inject_fault(&mut self, faults: &[Fault]) -> Result<(), String> {
         let draw = |cluster: &mut Cluster| faults[cluster.sim.draw(0..faults.len())];
-        let first = draw(&mut self.cluster);
+        self.ring.prepare(&mut self.cluster)?;
+        let mut first = draw(&mut self.cluster);
+        // Few faults meet a move, so half of them stop a node.
+        if faults.contains(&Fault::PowerOff) && fills(&self.cluster) && self.cluster.sim.draw(0..2) == 0 {
+            first = Fault::PowerOff;
+        }
+        if first == Fault::WipedDisk {
+            // Until then, a disk that was wiped earlier still counts as an owner.
+            self.wait_until_complete("the earlier faults")?;
+            self.wait_until_at_rest()?;
+        }
         let second = (self.cluster.sim.draw(0..3) == 0).then(|| draw(&mut self.cluster));
         // Acknowledged writes survive the loss of one disk, but not always of two.
         let second = second.filter(|second| *second != Fault::WipedDisk && first != Fault::WipedDisk);
         let began = self.cluster.recorder.now();
         let mut active = Vec::new();
         for fault in [Some(first), second].into_iter().flatten() {
-            let begun = fault.begin(&mut self.cluster);
+            let begun = match fault {
+                Fault::WipedDisk => self.ring.wipe(&mut self.cluster)?,
+                _ => fault.begin(&mut self.cluster),
+            };
+            self.ring.note_beginning(&self.cluster, &begun);
+            if active.is_empty() {
+                self.ring.send(&mut self.cluster);
+            }
             self.log(format!("{fault:?} begins on {}", begun.names()));
             for since in 0..self.cluster.sim.draw(100..3_000) {
                 begun.step(&mut self.cluster, since);
@@ -256,6 +317,7 @@ impl Run {
             }
             active.push(begun);
         }
+        self.ring.note_end(&active[0]);
         repair(&mut self.cluster);
         let ended = self.cluster.recorder.now();
         let recovered = self.writes_everywhere()?.then(|| self.cluster.recorder.now());
@@ -278,6 +340,7 @@ impl Run {
         if recovered.is_none() {
             return Err(format!("not every node accepts writes {RECOVERY_LIMIT} ms after {fault}"));
         }
+        self.ring.note_recovery(&mut self.cluster)?;
         if first == Fault::WipedDisk {
             self.wait_until_complete("a wiped disk")?;
         }
@@ -306,17 +369,23 @@ impl Run {
 
     /// Waits until all nodes are voters, and no other voter exists.
     fn wait_until_complete(&mut self, after: &str) -> Result<(), String> {
+        self.wait_until(&format!("a complete cluster after {after}"), Cluster::is_complete)
+    }
+
+    fn wait_until_at_rest(&mut self) -> Result<(), String> {
+        self.wait_until("a ring at rest", |cluster| cluster.is_ring_at_rest(0..cluster.count()))
+    }
+
+    fn wait_until(&mut self, what: &str, check: impl Fn(&Cluster) -> Result<(), String>) -> Result<(), String> {
         let deadline = muster_world::now() + COMPLETE_LIMIT;
-        loop {
-            let Err(missing) = self.cluster.is_complete() else {
-                self.log(format!("complete after {after}"));
-                return Ok(());
-            };
+        while let Err(missing) = check(&self.cluster) {
             if muster_world::now() >= deadline {
-                return Err(format!("not complete {COMPLETE_LIMIT} ms after {after}: {missing}"));
+                return Err(format!("waited {COMPLETE_LIMIT} ms for {what}: {missing}"));
             }
             self.run_for(20)?;
         }
+        self.log(format!("reached {what}"));
+        Ok(())
     }
 
     fn worker(&self, number: usize) -> Worker {
@@ -325,22 +394,15 @@ impl Run {
     }
 
     fn ring_client(&self, number: usize) -> RingClient {
-        let (nodes, recorder) = (self.cluster.requests.clone(), self.cluster.recorder.clone());
         let reads_one_copy = self.control == Some(Control::Client(ClientControl::StaleReads));
-        RingClient { number, nodes, recorder, reads_one_copy }
+        RingClient { reads_one_copy, ..RingClient::new(&self.cluster, number) }
     }
 
     /// Waits until all owners of each key of the ring have the same record, and no other node has one.
     fn wait_until_equal(&mut self) -> Result<(), String> {
         let deadline = muster_world::now() + EQUAL_LIMIT;
         loop {
-            let mut copies = BTreeMap::new();
-            for node in 0..self.cluster.count() {
-                let client = self.ring_client(self.cluster.count());
-                let copy = self.wait_for(async move { client.copy(node).await })?;
-                copies.extend(self.cluster.identity(node).zip(copy));
-            }
-            let Err(difference) = are_equal(&copies) else {
+            let Err(difference) = are_equal(&copies(&mut self.cluster)?) else {
                 self.log("the ring has equal replicas".to_owned());
                 return Ok(());
             };
@@ -354,23 +416,7 @@ impl Run {
     /// Calls a node as an additional client.
     fn perform(&mut self, node: usize, call: Call) -> Result<Seen, String> {
         let worker = self.worker(self.cluster.count());
-        self.wait_for(async move { worker.perform(&call, node).await })
-    }
-
-    /// Runs a task on the clients' machine and waits for its result.
-    fn wait_for<T: Send + 'static>(&mut self, task: impl Future<Output = T> + Send + 'static) -> Result<T, String> {
-        let slot = Arc::new(Mutex::new(None));
-        let result = slot.clone();
-        self.cluster.sim.spawn(self.cluster.clients(), async move {
-            let done = task.await;
-            *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
-        });
-        loop {
-            if let Some(done) = slot.lock().unwrap_or_else(PoisonError::into_inner).take() {
-                return Ok(done);
-            }
-            self.cluster.step()?;
-        }
+        spawn(&self.cluster, async move { worker.perform(&call, node).await }).try_wait(&mut self.cluster)
     }
 
     fn run_for(&mut self, time: Millis) -> Result<(), String> {
@@ -381,4 +427,9 @@ impl Run {
         log::info!("{:>6} ms: {what}", muster_world::now());
         self.log.push(format!("{:>6} ms: {what}", muster_world::now()));
     }
+}
+
+/// Whether a new owner copies a slot.
+fn fills(cluster: &Cluster) -> bool {
+    cluster.layouts.at_step(Step::Fill).next().is_some()
 }

@@ -11,30 +11,52 @@ use crate::cluster::Cluster;
 pub const LIMIT: Millis = 20_000;
 
 /// The pending answer to a call.
-#[derive(Debug, Clone, Default)]
-pub struct Answer(Arc<Mutex<Option<Seen>>>);
+#[derive(Debug, Clone)]
+pub struct Answer<T = Seen>(Arc<Mutex<Option<T>>>);
 
-impl Answer {
+impl<T> Default for Answer<T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<T: Clone> Answer<T> {
     /// The answer, if it has arrived.
-    pub fn seen(&self) -> Option<Seen> {
+    pub fn seen(&self) -> Option<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Waits for the answer.
-    pub fn wait(&self, cluster: &mut Cluster) -> Seen {
+    pub fn wait(&self, cluster: &mut Cluster) -> T {
         until(cluster, "an answer", |_| self.seen())
     }
+
+    /// Waits without a limit, unless a node stops by itself.
+    pub(crate) fn try_wait(&self, cluster: &mut Cluster) -> Result<T, String> {
+        loop {
+            if let Some(seen) = self.seen() {
+                return Ok(seen);
+            }
+            cluster.step()?;
+        }
+    }
+}
+
+/// Starts a task on the clients' machine.
+pub fn spawn<T: Send + 'static>(cluster: &Cluster, task: impl Future<Output = T> + Send + 'static) -> Answer<T> {
+    let answer = Answer::default();
+    let result = answer.0.clone();
+    cluster.sim.spawn(cluster.clients(), async move {
+        let seen = task.await;
+        *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(seen);
+    });
+    answer
 }
 
 /// Calls a node without waiting for the answer.
 pub fn ask(cluster: &Cluster, node: usize, call: Call) -> Answer {
-    let (nodes, answer) = (cluster.requests.clone(), Answer::default());
-    let result = answer.clone();
-    cluster.sim.spawn(cluster.clients(), async move {
-        let seen = nodes.ask(node, call).await;
-        *result.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(seen);
-    });
-    answer
+    let nodes = cluster.requests.clone();
+    spawn(cluster, async move { nodes.ask(node, call).await })
 }
 
 /// A put of `key`.

@@ -11,6 +11,7 @@ use muster_e2e::torture::ring::{RingAnswer, RingWrite};
 use muster_node::kv::service::{Keyspace, WriteError};
 use muster_node::kv::{self, Idempotency, PageQuery, Written};
 use muster_node::parts::SimulatedRing;
+use muster_ring::quorum::Consistency;
 use muster_ring::{Layout, Record};
 use muster_world::disk;
 use tokio::sync::{mpsc, oneshot};
@@ -27,13 +28,13 @@ pub enum Request {
     /// Uses the log keyspace.
     Log(Call, oneshot::Sender<Seen>),
     /// Reads a key of the ring keyspace, or writes it.
-    Ring(String, Option<RingWrite>, oneshot::Sender<RingAnswer>),
+    Ring(String, Option<RingWrite>, Consistency, oneshot::Sender<RingAnswer>),
     /// Asks for the ring keyspace on the node's disk.
     RingCopy(oneshot::Sender<RingCopy>),
 }
 
 /// The ring keyspace on the disk of a node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct RingCopy {
     /// The layout as the node knows it.
     pub layout: Arc<Layout>,
@@ -48,7 +49,9 @@ pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: m
         tokio::spawn(async move {
             match request {
                 Request::Log(call, answer) => send(answer, perform(&keyspace, call).await),
-                Request::Ring(key, write, answer) => send(answer, perform_on_ring(&ring, &key, write).await),
+                Request::Ring(key, write, consistency, answer) => {
+                    send(answer, perform_on_ring(&ring, &key, write, consistency).await)
+                }
                 Request::RingCopy(answer) => {
                     let records = ring.records().await.map(BTreeMap::from_iter);
                     send(answer, RingCopy { layout: ring.layout(), records });
@@ -65,10 +68,15 @@ fn send<T>(to: oneshot::Sender<T>, answer: T) {
     }
 }
 
-async fn perform_on_ring(ring: &SimulatedRing, key: &str, write: Option<RingWrite>) -> RingAnswer {
+async fn perform_on_ring(
+    ring: &SimulatedRing,
+    key: &str,
+    write: Option<RingWrite>,
+    consistency: Consistency,
+) -> RingAnswer {
     let is_write = write.is_some();
     let change = write.map(|write| (write.context, write.value.map(Bytes::from)));
-    match ring.request(key, change, TIMEOUT).await {
+    match ring.request(key, change, consistency, TIMEOUT).await {
         Ok(record) => RingAnswer::Found(record),
         Err((why, true)) if is_write => RingAnswer::Unknown(why),
         Err((why, _)) => RingAnswer::Failed(why),

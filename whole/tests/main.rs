@@ -3,6 +3,7 @@
 
 mod crash_points;
 mod evidence;
+mod layouts;
 mod ring;
 mod seeds;
 mod sleeper;

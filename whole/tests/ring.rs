@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use muster_e2e::torture::ring::{RingAnswer, RingExecutor, RingWrite, text};
 use muster_node::parts::SimulatedRing;
 use muster_whole::cluster::Cluster;
-use muster_whole::recorder::Recorder;
 use muster_whole::ring::{RingClient, are_equal};
 use muster_whole::scene::{run_for, start_cluster, until};
 use muster_whole::service::RingCopy;
@@ -18,7 +17,7 @@ const LATE: u64 = 1_000;
 type Answer = Arc<Mutex<Option<RingAnswer>>>;
 
 fn client(cluster: &Cluster, number: usize) -> RingClient {
-    RingClient { number, nodes: cluster.requests.clone(), recorder: Recorder::default(), reads_one_copy: false }
+    RingClient::new(cluster, number)
 }
 
 /// Reads a key through a node, or writes it.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use muster_e2e::torture::client::Control as ClientControl;
 use muster_node::storage::{Storage, StorageOptions};
 use muster_whole::faults::Fault;
+use muster_whole::ring_faults::Situation;
 use muster_whole::run::{Control, Plan, Report, run};
 use muster_world::{Simulation, disk};
 
@@ -44,6 +45,19 @@ fn acknowledged_writes_are_never_lost() {
     }
     assert!(acked > 100, "{acked}");
     assert!(seeds().count() < SEEDS as usize || faults.len() > 8, "{faults:?}");
+}
+
+#[test]
+fn runs_meet_the_faults_of_the_ring() {
+    use Situation::{BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete};
+    let mut missing = BTreeSet::from([BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete]);
+    // With these seeds, a fourth node joins late.
+    let meets_all = (4..100).step_by(12).any(|seed| {
+        let plan = Plan { seed, faults: vec![Fault::CutOff, Fault::PowerOff], control: None };
+        missing = &missing - &run_without_violation(&plan).situations;
+        missing.is_empty()
+    });
+    assert!(meets_all, "{missing:?}");
 }
 
 /// The second run has to share the processors, so it takes longer.
@@ -106,6 +120,11 @@ fn ring_reads_of_a_single_copy_are_detected() {
 #[test]
 fn disks_that_do_not_sync_are_detected() {
     detects(&[Fault::PowerOffAll], Control::DisksDoNotSync, &["durable", "order", "linearizable", "cut"]);
+}
+
+#[test]
+fn a_lost_write_to_one_owner_is_detected() {
+    detects(&[Fault::PowerOffAll, Fault::CutOff], Control::DisksDoNotSync, &["kept by one"]);
 }
 
 /// The two clusters never merge, so the run fails. The judges must report the lost writes as well.

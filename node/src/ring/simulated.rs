@@ -9,6 +9,7 @@ use bytes::Bytes;
 use muster_cluster::world;
 use muster_ring::quorum::Consistency;
 use muster_ring::{Layout, Record, VersionVector};
+use tokio::sync::watch;
 
 use super::service::Ring;
 use super::wire::{Change, RingError, RingRequest};
@@ -32,7 +33,7 @@ impl SimulatedRing {
         WRITES_BACK.set(writes_back);
     }
 
-    /// Reads a key with a majority of its owners, or writes it: the context and the new value.
+    /// Reads a key or writes it: the context and the new value.
     ///
     /// # Errors
     /// The reason, and whether a write may take effect nevertheless.
@@ -40,13 +41,14 @@ impl SimulatedRing {
         &self,
         key: &str,
         write: Option<(Option<VersionVector>, Option<Bytes>)>,
+        consistency: Consistency,
         timeout: Duration,
     ) -> Result<Record, (String, bool)> {
         let change = write.map(|(seen, value)| {
             let (id, sent_before, content_type) = (world::random(), None, None);
             Change { id, sent_before, seen, value, content_type }
         });
-        let (key, consistency) = (Bytes::copy_from_slice(key.as_bytes()), Consistency::Quorum);
+        let key = Bytes::copy_from_slice(key.as_bytes());
         let found = self.0.request(RingRequest { key, change, consistency, timeout }).await;
         found.map(|found| found.record).map_err(|error| {
             // A write to a disk that fails may have reached it.
@@ -68,6 +70,11 @@ impl SimulatedRing {
         let (records, _) = store.page((0, None), None, usize::MAX).map_err(|error| error.0)?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
+    }
+
+    /// Follows the layout that this node uses.
+    pub fn layouts(&self) -> watch::Receiver<Arc<Layout>> {
+        self.0.layout.clone()
     }
 
     /// The layout as this node knows it.
