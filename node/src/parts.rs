@@ -24,7 +24,7 @@ use crate::peers::Peers;
 use crate::raft::membership::settings;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 #[cfg(simulated)]
-pub use crate::ring::SimulatedRing;
+pub use crate::ring::{BrokenRule, SimulatedRing};
 use crate::ring::{Ring, RunningRing};
 use crate::startup::StartError;
 use crate::storage::{Storage, StorageOptions};

@@ -46,6 +46,12 @@ impl Nodes {
         }
     }
 
+    /// Makes a running node lose its record of a key of the ring.
+    pub async fn lose_ring_record(&self, node: usize, key: &str) {
+        let lost = self.send(node, |answer| Request::RingLoss(key.to_owned(), answer)).await;
+        lost.expect("the node answers").expect("the disk works");
+    }
+
     /// Sends a request to a node and waits for the answer.
     pub(crate) async fn send<T>(
         &self,

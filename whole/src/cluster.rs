@@ -50,6 +50,8 @@ pub struct Cluster {
     pub recorder: Recorder,
     /// The layouts of the ring that the nodes have used.
     pub layouts: Layouts,
+    /// The setting `voters` of the cluster. Change it before the first node starts.
+    pub wanted_voters: usize,
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -109,6 +111,7 @@ impl Cluster {
             requests,
             recorder,
             layouts: Layouts::default(),
+            wanted_voters: 5,
             nodes,
             clients: count,
             founded: false,
@@ -137,6 +140,7 @@ impl Cluster {
         add("--http", format!("{here}:{HTTP_PORT}"));
         add("--data-dir", self.nodes[node].dir.display().to_string());
         add("--cache-size", "1MiB".to_owned());
+        add("--voters", self.wanted_voters.to_string());
         add("--replace-after", "3s".to_owned());
         // The first node creates the cluster. Later, with an empty disk, it has to join the others.
         if !self.nodes[node].alone && (node != 0 || self.founded) {

@@ -198,7 +198,7 @@ impl ActiveFault {
 }
 
 /// Isolates a machine.
-pub(crate) fn isolate(cluster: &mut Cluster, one: usize) {
+pub fn isolate(cluster: &mut Cluster, one: usize) {
     change_links(cluster, &|from, to| (from == one) != (to == one), &|link| link.cut = true);
 }
 

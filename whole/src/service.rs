@@ -31,6 +31,8 @@ pub enum Request {
     Ring(String, Option<RingWrite>, Consistency, oneshot::Sender<RingAnswer>),
     /// Asks for the ring keyspace on the node's disk.
     RingCopy(oneshot::Sender<RingCopy>),
+    /// Removes a record of the ring keyspace from the node's disk.
+    RingLoss(String, oneshot::Sender<Result<(), String>>),
 }
 
 /// The ring keyspace on the disk of a node.
@@ -52,6 +54,7 @@ pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: m
                 Request::Ring(key, write, consistency, answer) => {
                     send(answer, perform_on_ring(&ring, &key, write, consistency).await)
                 }
+                Request::RingLoss(key, answer) => send(answer, ring.lose(&key).await),
                 Request::RingCopy(answer) => {
                     let records = ring.records().await.map(BTreeMap::from_iter);
                     send(answer, RingCopy { layout: ring.layout(), records });

@@ -112,7 +112,9 @@ impl Running<'_> {
         loop {
             match self.operation.poll() {
                 #[cfg(simulated)]
-                Some(Output::Store(_, record)) if self.attempt.is_none() && !super::simulated::writes_back() => {
+                Some(Output::Store(_, record))
+                    if self.attempt.is_none() && super::BrokenRule::NoWriteBack.applies() =>
+                {
                     return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }
                 Some(Output::Read(owner)) => self.read(owner, false),

@@ -107,6 +107,8 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
     let mut copied = 0;
     for owner in owners {
         copied += usize::from(copy_from(ring, layout, owner, at, slot.epoch).await?);
+        #[cfg(simulated)]
+        let copied = super::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
         if copied >= majority(slot.owners.len()) {
             ring.store().await?.settle().await?;
             ring.filled.lock().insert((at, slot.epoch));

@@ -33,7 +33,7 @@ mod wire;
 pub(crate) use list::Keys;
 pub(crate) use service::{Ring, RunningRing};
 #[cfg(simulated)]
-pub use simulated::SimulatedRing;
+pub use simulated::{BrokenRule, SimulatedRing};
 pub(crate) use wire::{Change, Found, RING_STREAM, RingError, RingRequest};
 
 use std::time::Duration;

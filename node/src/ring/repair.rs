@@ -58,6 +58,8 @@ async fn round(ring: &Ring) -> Result<(), StateError> {
     }
     let store = ring.store().await?;
     store.forget_deletes(layout.horizon).await?;
+    #[cfg(simulated)]
+    store.forget_deletes(super::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
     // After a start, this counts the records.
     digests(&store, (0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
     let began = ring.timestamp(&layout);

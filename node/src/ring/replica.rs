@@ -114,6 +114,8 @@ impl Ring {
             if !layout.is_in_epoch(key.hash(), epoch) {
                 return Ok(RingAnswer::Later);
             }
+            #[cfg(simulated)]
+            let horizon = super::BrokenRule::TakesLateCopies.replace(horizon, layout.horizon);
             // The request may be late, or from a member that is forgotten by now.
             if record.may_be_deleted(horizon, layout.horizon) {
                 return Err(StateError("the record may have been deleted since it was sent".to_owned()));

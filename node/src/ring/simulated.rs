@@ -1,4 +1,4 @@
-//! For a simulated world: the ring keyspace without HTTP, and a rule that a test breaks on purpose, to prove that it would
+//! For a simulated world: the ring keyspace without HTTP, and rules that a test breaks on purpose, to prove that it would
 //! notice.
 
 use std::cell::Cell;
@@ -8,19 +8,46 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::world;
 use muster_ring::quorum::Consistency;
-use muster_ring::{Layout, Record, VersionVector};
+use muster_ring::{HashRange, Layout, Record, VersionVector};
 use tokio::sync::watch;
 
 use super::service::Ring;
 use super::wire::{Change, RingError, RingRequest};
 
 thread_local! {
-    static WRITES_BACK: Cell<bool> = const { Cell::new(true) };
+    static BROKEN: Cell<Option<BrokenRule>> = const { Cell::new(None) };
 }
 
-/// Whether a read in this thread stores what it returns.
-pub(super) fn writes_back() -> bool {
-    WRITES_BACK.get()
+/// A defect that a test must notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BrokenRule {
+    /// A read does not store what it returns.
+    NoWriteBack,
+    /// A new owner copies a slot from one owner instead of a majority.
+    FillsFromOne,
+    /// An owner removes all tombstones, without waiting for the horizon.
+    NoHorizon,
+    /// An owner stores a copy that was sent before the horizon passed it.
+    TakesLateCopies,
+}
+
+impl BrokenRule {
+    /// Plays a scene in which all nodes of this thread have the defect.
+    pub fn during<T>(self, scene: impl FnOnce() -> T) -> T {
+        BROKEN.set(Some(self));
+        let result = scene();
+        BROKEN.set(None);
+        result
+    }
+
+    pub(super) fn applies(self) -> bool {
+        BROKEN.get() == Some(self)
+    }
+
+    /// Returns `wrong` if the nodes have this defect, and `right` otherwise.
+    pub(super) fn replace<T>(self, right: T, wrong: T) -> T {
+        if self.applies() { wrong } else { right }
+    }
 }
 
 /// The ring keyspace of a node.
@@ -28,11 +55,6 @@ pub(super) fn writes_back() -> bool {
 pub struct SimulatedRing(pub(crate) Arc<Ring>);
 
 impl SimulatedRing {
-    /// Breaks a rule, or restores it: whether the reads of all nodes in this thread store what they return.
-    pub fn set_write_back(writes_back: bool) {
-        WRITES_BACK.set(writes_back);
-    }
-
     /// Reads a key or writes it: the context and the new value.
     ///
     /// # Errors
@@ -70,6 +92,17 @@ impl SimulatedRing {
         let (records, _) = store.page((0, None), None, usize::MAX).map_err(|error| error.0)?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
+    }
+
+    /// Removes the record of a key from this node's disk, without a tombstone.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn lose(&self, key: &str) -> Result<(), String> {
+        let (store, key) = (self.0.store().await.map_err(|error| error.0)?, self.0.ring_key(key.as_bytes()));
+        let layout = self.layout();
+        let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
+        store.versions(range).and_then(|mut all| store.remove(all.remove_entry(&key))).map_err(|error| error.0)
     }
 
     /// Follows the layout that this node uses.
