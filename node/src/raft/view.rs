@@ -123,9 +123,9 @@ impl ClusterView {
     }
 
     /// Whether a removed node has nothing left to do here. A live member leaves only after it has given its data of the
-    /// ring to others.
+    /// ring to others. A node that was removed while it was away returns as a learner for that, because it needs the layout.
     pub(super) fn may_go(&self, id: Uuid) -> bool {
-        self.is_removed(id) && !(self.is_replica(id) && self.ring.borrow().may_have_data(id))
+        self.is_removed(id) && !self.ring.borrow().may_have_data(id)
     }
 
     /// The clusters that this one replaced in a recovery, as far as this node has applied.

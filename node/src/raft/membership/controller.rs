@@ -77,6 +77,8 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
     // Gossip still sees a node that has just died. If that node got a vote, the cluster could lose its majority for
     // good.
     let lag = |id: &Uuid| matched(id).filter(|_| silent_for(id) < cluster.lately / 2).map(|at| last.saturating_sub(at));
+    // A removed learner only hands off its data of the ring, and gets no vote.
+    let lag = |id: &Uuid| lag(id).filter(|_| !cluster.is_removed(*id));
     let learners: BTreeMap<Uuid, Option<u64>> =
         membership.learner_ids().map(Uuid::from).map(|id| (id, lag(&id))).collect();
     let caught_up = learners.iter().filter(|(_, lag)| lag.is_some_and(|lag| lag <= CAUGHT_UP));
@@ -165,7 +167,7 @@ fn remind_removed(cluster: &ClusterView, calls: &Calls) {
     let replicates =
         |id: Uuid| metrics.borrow_watched().committed_membership_config.membership().get_node(&NodeId(id)).is_some();
     for (&id, entry) in &cluster.roster().members {
-        if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.is_removed(id) {
+        if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.may_go(id) {
             let calls = calls.clone();
             tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
         }

@@ -28,8 +28,8 @@ pub(crate) struct View {
     pub(crate) leader: Uuid,
     /// The voters of the effective membership.
     pub(crate) voters: BTreeSet<Uuid>,
-    /// The learners, and how many entries each is behind. `None` if the learner is silent, is being sent a snapshot, or
-    /// its state is unknown.
+    /// The learners, and how many entries each is behind. `None` if the learner is silent, is being sent a snapshot, was
+    /// removed, or its state is unknown.
     pub(crate) learners: BTreeMap<Uuid, Option<u64>>,
     /// Whether the membership is a joint one.
     pub(crate) joint: bool,
