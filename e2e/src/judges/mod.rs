@@ -17,6 +17,7 @@
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
 //! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
 //! | [`gone`] | a value of the ring that was deleted or replaced never returns |
+//! | [`siblings`] | each value in an answer of the ring was written, is there once, and was not replaced |
 
 pub mod atomic;
 pub mod cut;
@@ -33,6 +34,7 @@ pub mod replicas;
 mod search;
 pub mod served;
 pub mod session;
+pub mod siblings;
 pub mod stale;
 #[cfg(test)]
 mod story;
@@ -61,7 +63,7 @@ impl fmt::Display for Violation {
 pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All judges.
-pub const JUDGES: [Judge; 14] = [
+pub const JUDGES: [Judge; 15] = [
     ("linearizable", linearizable::judge),
     ("order", order::judge),
     ("cut", cut::judge),
@@ -76,6 +78,7 @@ pub const JUDGES: [Judge; 14] = [
     ("atomic", atomic::judge),
     ("kept", kept::judge),
     ("gone", gone::judge),
+    ("siblings", siblings::judge),
 ];
 
 /// Runs all judges.

@@ -155,6 +155,18 @@ impl RingStory {
         self.write(None, None, when)
     }
 
+    /// A put or delete whose context covers one value.
+    pub(super) fn replace(self, old: &str, value: Option<&str>, when: Range<Micros>) -> Self {
+        let dot = self.written[old].dot;
+        self.write(value, Some(VersionVector::from_iter([(dot.actor, dot.timestamp)])), when)
+    }
+
+    /// Later reads find this value with a new dot.
+    pub(super) fn repeated(mut self, value: &str) -> Self {
+        self.version(Some(value));
+        self
+    }
+
     /// A put without an answer.
     pub(super) fn lost(mut self, value: &str, when: Range<Micros>) -> Self {
         self.version(Some(value));
