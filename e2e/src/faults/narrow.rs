@@ -6,7 +6,9 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{Injected, Injecting};
+use crate::cluster::SOON;
 use crate::torture::World;
+use crate::until;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
@@ -14,12 +16,22 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let rate = world.chance.random_range(64..512);
         world.net.tc(victim, &format!("qdisc add dev eth0 root tbf rate {rate}kbit burst 4kb latency 200ms"))?;
         tokio::time::sleep(hold).await;
-        let shown = world.net.tc(victim, "-s qdisc show dev eth0");
+        let waited = until(SOON, async || {
+            let shown = world.net.tc(victim, "-s qdisc show dev eth0");
+            let waited = shown.map(|shown| count(&shown, "overlimits"));
+            if waited != Ok(0) {
+                return Some(waited);
+            }
+            // On a busy machine, the clients may stay below the limit. This answer is longer than the allowed burst.
+            let _ = world.http.get(world.cluster.nodes[victim].url("/metrics")).send().await;
+            None
+        });
+        let waited = waited.await;
         world.net.tc(victim, "qdisc del dev eth0 root")?;
-        let waited = count(&shown?, "overlimits");
+        let waited = waited.ok_or("no packet was queued")??;
         let on = format!("{}, {rate} kbit/s", world.names(&[victim]));
         let evidence = format!("the limit was exceeded {waited} times");
-        (waited > 0).then_some(Injected { on, evidence }).ok_or_else(|| "no packet was queued".to_owned())
+        Ok(Injected { on, evidence })
     })
 }
 
