@@ -82,6 +82,36 @@ async fn serves(cluster: &Cluster, step: &str) {
     }
 }
 
+/// Checks that every node refuses `/d`, and that the upgraded nodes name the others as the reason.
+async fn refuses_the_ring(cluster: &Cluster, old: &[usize]) {
+    for node in 0..3 {
+        let url = cluster.nodes[node].url("/d/early");
+        for call in [cluster.http.put(&url, "refused"), cluster.http.get(&url)] {
+            if old.contains(&node) {
+                call.expect(404).await;
+                continue;
+            }
+            let why = call.expect(503).await.error().message;
+            let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
+            assert!(names_them && why.contains("older release"), "{why}");
+        }
+    }
+}
+
+/// Writes and reads the ring through every node.
+async fn serves_the_ring(cluster: &Cluster) {
+    for node in 0..3 {
+        let url = |through: usize| cluster.nodes[through].url(&format!("/d/through/{node}"));
+        // Gossip may not have spread the last upgrade yet.
+        eventually("all owners store a write of the ring", SOON, async || {
+            cluster.http.put(url(node), "new").query("w", "all").send().await.ok().filter(|answer| answer.is_ok())
+        })
+        .await;
+        assert_eq!(cluster.http.get(url((node + 1) % 3)).ok().await.text(), "new");
+        cluster.http.get(cluster.nodes[node].url("/d/early")).expect(404).await;
+    }
+}
+
 fn failed(histories: &[History]) -> Vec<String> {
     let failed = histories.iter().flat_map(History::not_acked);
     failed.map(|write| format!("{} via {}: {:?}", write.key, write.via, write.fate)).collect()
@@ -109,6 +139,10 @@ async fn a_rolling_upgrade_fails_no_write() {
         // Test both a new leader with old followers and an old leader with new followers.
         for leader in [order[0], order[2]] {
             leads(&mut cluster, leader).await;
+            if step < 2 {
+                // An old node would stop at a layout in the log, and fail the requests that follow.
+                refuses_the_ring(&cluster, &order[step + 1..]).await;
+            }
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
             if step == 1 {
                 // A leader of each release dies while both releases vote.
@@ -122,6 +156,7 @@ async fn a_rolling_upgrade_fails_no_write() {
             }
         }
     }
+    serves_the_ring(&cluster).await;
     // Upgrade the registry too.
     assert_eq!(cluster.registry.process.terminate(STOP).await.code(), Some(0));
     cluster.registry.process.run_as(binaries::program("muster-registry"));
