@@ -6,6 +6,7 @@
 use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
+use muster_client::api::Outcome;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::figures::{bound, figure, summary};
@@ -207,6 +208,57 @@ async fn a_majority_of_full_disks_refuses_writes_at_once() {
     }
     let now: Vec<u32> = cluster.nodes.iter().map(|node| node.process.pid()).collect();
     assert_eq!(now, processes, "the node recovers without a restart");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_ring_bears_one_full_disk_and_reads_with_two() {
+    /// Enough keys that each node is the first owner of some.
+    const KEYS: usize = 12;
+    let Some((disks, cluster)) = on_disks(&[]).await else { return };
+    let url = |node: usize, key: usize| cluster.nodes[node % 3].url(&format!("/d/{key}"));
+    let write_all = async |value: &str, w: &str| {
+        for key in 0..KEYS {
+            cluster.http.put(url(key, key), value).query("w", w).ok().await;
+        }
+    };
+    let read_all = async |value: &str| {
+        for (node, key) in (0..3).flat_map(|node| (0..KEYS).map(move |key| (node, key))) {
+            assert_eq!(cluster.http.get(url(node, key)).ok().await.text(), value);
+        }
+    };
+    write_all("before", "all").await;
+
+    disks[0].fill(0);
+    is_full(&cluster, 0, true).await;
+    write_all("one full", "quorum").await;
+    read_all("one full").await;
+
+    disks[1].fill(NOTICED);
+    is_full(&cluster, 1, true).await;
+    let mut refusals = Vec::new();
+    for node in 0..3 {
+        refusals.push(cluster.http.put(url(node, node), "two full").query("timeout", "1s").send().await.unwrap());
+    }
+    read_all("one full").await;
+
+    for node in [0, 1] {
+        disks[node].empty();
+        is_full(&cluster, node, false).await;
+    }
+    for key in 0..KEYS {
+        eventually("the first full node has the write that it missed", SOON, async || {
+            let own = cluster.http.get(url(0, key)).query("r", "one").send().await.ok()?;
+            (own.text() == "one full").then_some(())
+        })
+        .await;
+    }
+    write_all("after", "all").await;
+    read_all("after").await;
+    for refusal in refusals {
+        let (status, error) = (refusal.status, refusal.error());
+        let is_refused = matches!(status, 503 | 507) && error.outcome == Some(Outcome::NotApplied);
+        assert!(is_refused && error.message.contains("full"), "{status} {error:?}");
+    }
 }
 
 /// Regression test: a full follower cannot apply entries, and the notifications about committed entries queued up.
