@@ -46,6 +46,11 @@ async fn no_write_is_lost_in_network_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removed_owner_returns_the_data_that_only_it_has() {
+    torture(9, &["removed-owner"], false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_lost_when_clocks_are_wrong() {
     let Some(_) = needs("faketime", Clock::library()) else { return };
     torture(7, &["clock-jump", "clock-far", "clock-strobe-all", "clock-drift"], false).await;

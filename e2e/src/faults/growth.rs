@@ -1,10 +1,12 @@
 //! A new node joins on a spare machine, receives all data and becomes a voter if there is a free seat. After a while it
 //! is removed. Evidence: it becomes a voter, or a learner if all five seats are taken, and later it is neither.
+//! In between, slots of the ring have moved to it.
 
 use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::ring_keys::{SETTLES, member};
 use super::{Injected, Injecting};
 use crate::torture::World;
 use crate::until;
@@ -18,6 +20,9 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         world.start(node).await;
         let id = world.cluster.nodes[node].id(&world.http).await;
         replicates(world, 0, id, true).await?;
+        if world.ring(0).await.is_some() {
+            member(world, 0, id, "owns slots", |node| node.slots > 0).await?;
+        }
         tokio::time::sleep(hold).await;
         leaves(world, 0, id).await?;
         replicates(world, 0, id, false).await?;
@@ -32,12 +37,17 @@ pub(super) const SEATS: usize = 5;
 
 /// Asks this node to remove another one until it succeeds.
 pub(super) async fn leaves(world: &World, through: usize, id: Uuid) -> Result<(), String> {
+    goes(world, through, id, "leave").await
+}
+
+/// Like [`leaves`]. The command is `leave` for a live node, and `remove` for a dead one.
+pub(super) async fn goes(world: &World, through: usize, id: Uuid, command: &str) -> Result<(), String> {
     let leave = async || {
-        let url = world.cluster.nodes[through].url(&format!("/cluster/members/{id}/leave"));
+        let url = world.cluster.nodes[through].url(&format!("/cluster/members/{id}/{command}"));
         let answer = world.http.post(url, &serde_json::json!({})).send().await.ok()?;
         (answer.is_ok() || answer.status == 404).then_some(())
     };
-    until(WITHIN, leave).await.ok_or_else(|| "the node could not leave".to_owned())
+    until(SETTLES, leave).await.ok_or_else(|| format!("`{command}` did not succeed for {id}"))
 }
 
 /// Waits until node `says` reports that another node is a replica, or that it is not.

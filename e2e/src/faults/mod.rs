@@ -4,6 +4,7 @@
 mod alone;
 mod amid_loss;
 mod blackout;
+mod both_sides;
 mod bridge;
 mod clock_drift;
 mod clock_far;
@@ -13,12 +14,15 @@ mod corrupted;
 mod crash_at_sync;
 mod cut_file;
 mod cut_off;
+mod death_in_fill;
 mod delayed;
+mod delete_in_repair;
 mod doubled;
 mod failed_sync;
 mod falsified;
 mod flipped_bit;
 mod flood;
+mod former_owner;
 mod full_disk;
 mod gossip_cut;
 mod growth;
@@ -46,6 +50,7 @@ mod registry_wiped;
 mod replaced_under_cut;
 mod restart;
 mod ring;
+mod ring_keys;
 mod rot;
 mod slow_disk;
 mod stalled_disk;
@@ -99,6 +104,8 @@ pub enum Needs {
     Clocks,
     /// Nodes that started with an earlier release.
     Earlier,
+    /// The ring keyspace, which earlier releases lack.
+    Ring,
 }
 
 /// The environment, which determines the possible faults.
@@ -137,6 +144,10 @@ const fn on_disk(name: &'static str, nodes: usize, inject: Inject) -> Fault {
     Fault { needs: Needs::Disks, ..fault(name, nodes, inject) }
 }
 
+const fn of_ring(name: &'static str, inject: Inject) -> Fault {
+    Fault { needs: Needs::Ring, ..fault(name, 3, inject) }
+}
+
 const fn by_clock(name: &'static str, inject: Inject) -> Fault {
     Fault { needs: Needs::Clocks, ..fault(name, 1, inject) }
 }
@@ -145,7 +156,7 @@ const fn by_clock(name: &'static str, inject: Inject) -> Fault {
 pub const MINORITY: Fault = fault("minority", 3, minority::inject);
 
 /// All faults.
-pub const FAULTS: [Fault; 57] = [
+pub const FAULTS: [Fault; 62] = [
     fault("kill", 3, kill::inject),
     fault("kill-all", 1, kill_all::inject),
     fault("pause", 3, pause::inject),
@@ -183,6 +194,11 @@ pub const FAULTS: [Fault; 57] = [
     fault("interrupted-change", 3, interrupted_change::inject),
     fault("growth-under-cut", 3, growth_under_cut::inject),
     fault("replaced-under-cut", 5, replaced_under_cut::inject),
+    of_ring("both-sides", both_sides::inject),
+    of_ring("delete-in-repair", delete_in_repair::inject),
+    of_ring("death-in-fill", death_in_fill::inject),
+    of_ring("replaced-owner", former_owner::inject_replaced),
+    of_ring("removed-owner", former_owner::inject_removed),
     Fault { needs: Needs::Earlier, ..fault("upgrade", 1, upgrade::inject) },
     on_disk("unsynced-lost", 1, unsynced_lost::inject),
     on_disk("torn-writes", 1, torn_writes::inject),
@@ -214,7 +230,8 @@ impl Context {
             Needs::Disks if !self.disks => Some("simulated disks (--disks)".to_owned()),
             Needs::Clocks if !self.clocks => Some("simulated clocks".to_owned()),
             Needs::Earlier if !self.earlier => Some("the programs of an earlier release (--from)".to_owned()),
-            Needs::Nodes | Needs::Registry | Needs::Disks | Needs::Clocks | Needs::Earlier => None,
+            Needs::Ring if self.earlier => Some("the current release on all nodes (no --from)".to_owned()),
+            Needs::Nodes | Needs::Registry | Needs::Disks | Needs::Clocks | Needs::Earlier | Needs::Ring => None,
         }
     }
 }

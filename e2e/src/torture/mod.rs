@@ -12,7 +12,7 @@ pub mod operation;
 pub mod record;
 mod replay;
 pub mod ring;
-mod ring_client;
+pub(crate) mod ring_client;
 mod run;
 pub mod script;
 mod standing;

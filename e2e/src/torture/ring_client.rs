@@ -177,7 +177,8 @@ async fn plain(
     }
 }
 
-fn value(sibling: Sibling) -> Option<String> {
+/// The value of a sibling, or `None` for a delete.
+pub(crate) fn value(sibling: Sibling) -> Option<String> {
     let bytes = sibling.value.map(|value| STANDARD.decode(value).expect("base64"));
     bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }

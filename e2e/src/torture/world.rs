@@ -427,14 +427,22 @@ impl World {
         }
         // The next fault may take another owner of the same slots.
         for &node in running {
-            let ring = self.http.get(self.cluster.nodes[node].url("/cluster/ring")).send().await;
-            let Some(ring) = ring.ok().and_then(|answer| answer.parsed::<Ring>()) else { continue };
-            if ring.version > 0 && (ring.moving + ring.waiting > 0 || ring.failures_tolerated == 0) {
-                let name = self.cluster.nodes[node].name();
+            let Some(ring) = self.ring(node).await else { continue };
+            let name = self.cluster.nodes[node].name();
+            if ring.moving + ring.waiting > 0 || ring.failures_tolerated == 0 {
                 return Err(format!("{name} reports {} moving slots of the ring", ring.moving + ring.waiting));
+            }
+            if let Some(id) = ids.iter().find(|id| !ring.nodes.iter().any(|node| node.id == **id && node.slots > 0)) {
+                return Err(format!("{name} reports that {id} owns no slot of the ring"));
             }
         }
         Ok(())
+    }
+
+    /// The ring according to a node; `None` when the node does not answer or knows no ring.
+    pub async fn ring(&self, node: usize) -> Option<Ring> {
+        let answer = self.http.get(self.cluster.nodes[node].url("/cluster/ring")).send().await.ok()?;
+        answer.parsed().filter(|ring: &Ring| ring.version > 0)
     }
 
     /// Data of every running node, after all have applied the same revision.
