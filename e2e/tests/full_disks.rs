@@ -226,6 +226,10 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
             assert_eq!(cluster.http.get(url(node, key)).ok().await.text(), value);
         }
     };
+    eventually("all owners have created their files of the ring", SOON, async || {
+        cluster.http.get(url(0, 0)).query("r", "all").send().await.ok().filter(|answer| answer.status == 404)
+    })
+    .await;
     write_all("before", "all").await;
 
     disks[0].fill(0);
