@@ -28,6 +28,8 @@ impl Ring {
     async fn ask_owners(&self, mut request: RingRequest) -> Result<Found, RingError> {
         let (timeout, mut now) = (request.timeout.min(LONGEST_REQUEST), Instant::now());
         let deadline = now + timeout;
+        // A later try would time out, and turn a refusal into an unknown outcome.
+        let last_try = deadline - timeout / 10;
         // Set once an attempt may have applied the write: the age of that attempt at some time.
         let mut doubt = request.change.as_ref().and_then(|change| change.sent_before).map(|age| (age, now));
         self.create(deadline).await?;
@@ -39,7 +41,7 @@ impl Ring {
             this_try.version = this_try.version.max(layout.version);
             for owner in self.owners(&layout, &request) {
                 now = Instant::now();
-                if now >= deadline {
+                if now >= last_try {
                     break;
                 }
                 request.timeout = (deadline - now).min(PATIENCE.max(timeout / 4));
@@ -67,7 +69,7 @@ impl Ring {
                     result => return result,
                 }
             }
-            if Instant::now() + RETRY >= deadline {
+            if Instant::now() + RETRY >= last_try {
                 let why = why.unwrap_or_else(|| RingError::TooFew("no owner of the key was reached".to_owned()));
                 return Err(if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why });
             }
