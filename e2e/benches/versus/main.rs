@@ -63,11 +63,20 @@ fn run(options: &Options) -> io::Result<()> {
     println!("{conditions}");
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let systems = runtime.block_on(System::start_all(options))?;
-    let all = options.sizes.iter().map(|keys| measure(&systems, *keys, options, &runtime));
-    let all = all.collect::<io::Result<Vec<Results>>>()?;
+    let mut all = Vec::new();
+    for keys in &options.sizes {
+        all.push(measure(&systems, *keys, options, &runtime)?);
+        // After each size, because a system may fail to load the next one.
+        publish(&conditions, &all, options)?;
+    }
+    Ok(())
+}
+
+/// Prints the results so far, and writes them to the output folder.
+fn publish(conditions: &str, all: &[Results], options: &Options) -> io::Result<()> {
     // The goals are for the short load.
     let goals = if options.sustained { String::new() } else { format!("\n{}", goals::table(&all[0])) };
-    let text = conditions + &goals + &all.iter().map(report::tables).collect::<String>();
+    let text = conditions.to_owned() + &goals + &all.iter().map(report::tables).collect::<String>();
     println!("\n{text}");
     if let Some(out) = options.out() {
         let name = if options.sustained { "sustained" } else { "versus" };
@@ -75,7 +84,7 @@ fn run(options: &Options) -> io::Result<()> {
         fs::create_dir_all(&out)?;
         fs::write(out.join(name).with_extension("md"), text)?;
         fs::write(out.join(name).with_extension("json"), serde_json::to_vec(&json)?)?;
-        chart::write_all(&all, options.sustained, &out)?;
+        chart::write_all(all, options.sustained, &out)?;
         println!("written to {}", out.display());
     }
     Ok(())
