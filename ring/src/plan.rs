@@ -98,7 +98,9 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
     }
     planned.apply(change.clone());
     let members = planned.candidates().len();
-    while change.slot_count > 0 && change.slot_count * copies < members * LEAST_REPLICAS {
+    // Reports name slots by their numbers, which a split changes.
+    let is_at_rest = layout.slots.iter().all(|slot| slot.next.is_none());
+    while is_at_rest && change.slot_count > 0 && change.slot_count * copies < members * LEAST_REPLICAS {
         change.slot_count *= 2;
     }
     if change.slot_count != planned.slots.len() {
@@ -360,6 +362,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn slots_are_not_split_while_some_move() {
+        let (mut layout, many) = (Layout::default(), outlook(&ids(&Vec::from_iter(1..=200))));
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        assert_eq!(next_change(&layout, &many).unwrap().slot_count, 2 * FIRST_SLOTS);
+        assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 3, 4]))).unwrap()));
+        assert_eq!(next_change(&layout, &many).unwrap().slot_count, FIRST_SLOTS);
     }
 
     #[test]
