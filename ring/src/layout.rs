@@ -292,7 +292,9 @@ impl Slot {
     /// The nodes that have to copy the slot before they may serve it.
     pub fn newcomers(&self) -> impl Iterator<Item = NodeNumber> {
         let next = self.next.iter().flat_map(|next| &next.owners).copied();
-        next.filter(|node| !self.owners.contains(node))
+        // The last of three owners may have missed a write that the other two have.
+        let are_too_few = self.latest_owners().len() + majority(self.owners.len()) <= self.owners.len();
+        next.filter(move |node| are_too_few || !self.owners.contains(node))
     }
 }
 
@@ -354,6 +356,15 @@ mod tests {
         let spare = |away: &[u32]| slot.spare(|node| !away.contains(&node.0));
         assert_eq!((spare(&[]), spare(&[4]), spare(&[1, 4])), (Some(1), Some(0), Some(0)));
         assert_eq!((spare(&[3, 4]), spare(&[1, 2])), (None, None));
+    }
+
+    #[test]
+    fn the_last_of_three_owners_copies_the_slot() {
+        let newcomers = |(before, after)| {
+            let next = Move { owners: (0..after).map(NodeNumber).collect(), step: Step::Fill };
+            Slot { epoch: 1, owners: (0..before).map(NodeNumber).collect(), next: Some(next) }.newcomers().count()
+        };
+        assert_eq!([(3, 1), (3, 2), (2, 1), (1, 3)].map(newcomers), [1, 0, 0, 2]);
     }
 
     #[test]

@@ -106,7 +106,7 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
     owners.sort_by_key(|owner| !ring.is_alive(*owner));
     let mut copied = 0;
     for owner in owners {
-        copied += usize::from(copy_from(ring, layout, owner, at, slot.epoch).await?);
+        copied += usize::from(owner == ring.me || copy_from(ring, layout, owner, at, slot.epoch).await?);
         #[cfg(simulated)]
         let copied = super::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
         if copied >= majority(slot.owners.len()) {
