@@ -225,7 +225,7 @@ impl Ring {
 
     /// Sends this node's record of a key to an owner, at the rate of background work. Returns whether the owner has it now.
     pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
-        let (layout, Ok(store)) = (self.layout(), self.store().await) else { return false };
+        let (layout, Some(store)) = (self.layout(), self.opened()) else { return false };
         // Others may have deleted what a forgotten member still has.
         let is_member = layout.members.get(&store.number).is_some_and(|member| member.settled != NO_DATA);
         let (true, Some(member), Ok(record)) = (is_member, layout.members.get(&owner), store.latest(key)) else {

@@ -238,7 +238,8 @@ impl Ring {
         }
     }
 
-    fn opened(&self) -> Option<Arc<RingStore>> {
+    /// The same if they are open. A task that holds them already must use this, or it could wait for itself.
+    pub(super) fn opened(&self) -> Option<Arc<RingStore>> {
         let me = self.layout.borrow().number(self.me)?;
         self.store.read().clone().filter(|store| store.number == me)
     }
