@@ -215,6 +215,13 @@ impl Operation {
         self.phase == Phase::Offer && self.any(|it| matches!(it, Progress::Offered(_) | Progress::Replied(Reply::Lost)))
     }
 
+    /// Whether the write could go on if its other offers were known to have failed. The caller should then withdraw those
+    /// that it has not sent yet.
+    pub fn is_held_up(&self) -> bool {
+        let has_refused = |(_, progress): &(_, Progress)| progress.is_later() || progress.is_willing();
+        self.is_in_doubt() && self.owners.iter().skip(1).any(has_refused)
+    }
+
     /// Takes the reply of a node to an output of this round.
     pub fn handle(&mut self, from: NodeNumber, round: u32, reply: Reply) {
         let Some((_, progress)) = self.owners.iter_mut().find(|(node, _)| *node == from) else { return };

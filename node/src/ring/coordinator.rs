@@ -132,6 +132,7 @@ impl Running<'_> {
                         return Err(self.explain(failure));
                     }
                 }
+                None if self.operation.is_held_up() && self.withdraw_offer() => {}
                 None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
                     // This node may have been paused. Another owner may carry the request out by now.
                     _ if Instant::now() >= deadline => self.operation.give_up(),
@@ -192,6 +193,17 @@ impl Running<'_> {
                 self.operation.handle(self.me, round, if is_in_epoch { Reply::Failed } else { Reply::Later });
             }
         }
+    }
+
+    /// Withdraws an offer that still waits for a connection. Returns whether there was one.
+    fn withdraw_offer(&mut self) -> bool {
+        let Some(at) = self.asked.iter().position(|asked| asked.has_copy && asked.answer.withdraw()) else {
+            return false;
+        };
+        let Asked { owner, round, .. } = self.asked.swap_remove(at);
+        self.ring.hints.note(owner, self.key.key());
+        self.operation.handle(owner, round, Reply::Failed);
+        true
     }
 
     /// The next reply, with its owner and its round.

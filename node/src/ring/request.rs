@@ -32,7 +32,9 @@ impl Ring {
         let last_try = deadline - timeout / 10;
         // Set once an attempt may have applied the write: the age of that attempt at some time.
         let mut doubt = request.change.as_ref().and_then(|change| change.sent_before).map(|age| (age, now));
-        self.create(deadline).await?;
+        self.create(deadline)
+            .await
+            .map_err(|why| if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why })?;
         let another_attempt = || (world::random() as u32).max(1);
         let mut this_try = Try { attempt: doubt.map_or(0, |_| another_attempt()), version: 0 };
         let mut why = None;

@@ -172,14 +172,18 @@ impl<Q: Request> Pending<Q> {
 
     async fn within(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
         let answer = tokio::time::timeout(timeout, &mut self).await;
-        answer.unwrap_or_else(|_| Err(self.withdraw(format!("the peer did not answer within {timeout:?}"))))
+        answer.unwrap_or_else(|_| Err(self.give_up(format!("the peer did not answer within {timeout:?}"))))
     }
 
-    /// Keeps the request from being sent, unless it is too late for that.
-    fn withdraw(&self, why: String) -> RpcError {
-        match self.claimed.swap(true, Ordering::AcqRel) {
-            true => RpcError::Lost(why),
-            false => RpcError::Unsent(ConnectError::Unreachable(why)),
+    /// Keeps the request from being sent. Returns false if it is too late for that.
+    pub(crate) fn withdraw(&self) -> bool {
+        !self.claimed.swap(true, Ordering::AcqRel)
+    }
+
+    fn give_up(&self, why: String) -> RpcError {
+        match self.withdraw() {
+            false => RpcError::Lost(why),
+            true => RpcError::Unsent(ConnectError::Unreachable(why)),
         }
     }
 }
@@ -189,7 +193,7 @@ impl<Q: Request> Future for Pending<Q> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let answer = self.answered.poll_unpin(context);
-        answer.map(|answer| answer.unwrap_or_else(|_| Err(self.withdraw("the stream was given up".to_owned()))))
+        answer.map(|answer| answer.unwrap_or_else(|_| Err(self.give_up("the stream was given up".to_owned()))))
     }
 }
 
