@@ -6,7 +6,7 @@
 //!                                              plan      the next change of the layout
 //! owners --quorum--> record                    quorum    how many owners have to answer
 //!                                              operation a read or write, as its coordinator carries it out
-//!                                              recent    recognises a write that is sent again
+//!                                              recent    votes for one attempt of each write
 //!                                              record    the versions of a key
 //! ```
 //!

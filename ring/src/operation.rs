@@ -16,7 +16,7 @@
 //!
 //! - A read stores what it returns, so that no later read returns anything older.
 //! - A write becomes one version at most, even if several owners carry it out. No owner has the version before a majority
-//!   has [voted](crate::recent) for this attempt. To take an offer is a vote as well.
+//!   has [voted](crate::recent) for this attempt. Taking an offer also counts as a vote.
 //! - The version keeps its dot while an owner may have taken an offer.
 //!
 //! The caller sends what [`Operation::poll`] returns, and passes on the replies. It handles one write of a key at a time.
@@ -184,7 +184,7 @@ impl Operation {
     }
 
     /// Continues to store a copy after [`Failure::Moved`], with the slot as it is now. Returns false if the operation had
-    /// not come so far. The request then has to be sent again, because votes count in one epoch only.
+    /// not begun to store. The request then has to be sent again, because votes count in one epoch only.
     pub fn restart(&mut self, slot: Slot) -> bool {
         let Phase::Store(_) = self.phase else { return false };
         (self.slot, self.has_ended) = (slot, false);
@@ -209,7 +209,7 @@ impl Operation {
         is_stored || self.is_recalled || self.is_in_doubt()
     }
 
-    /// Whether another owner may have taken an offer, which the coordinator itself has not stored. If the operation ends
+    /// Whether another owner may have taken an offer that the coordinator has not stored. If the operation ends
     /// like this, the coordinator must continue as another [`Actor`](crate::Actor).
     pub fn is_in_doubt(&self) -> bool {
         self.phase == Phase::Offer && self.any(|it| matches!(it, Progress::Offered(_) | Progress::Replied(Reply::Lost)))
@@ -236,7 +236,7 @@ impl Operation {
         let before = std::mem::replace(progress, Progress::Replied(reply));
         match (before, &self.phase) {
             (Progress::Offered(taken), Phase::Offer) if progress.has_stored() => self.accept(taken),
-            // Another owner was faster. This one has refused its offer, or has taken an earlier one.
+            // Another owner accepted first. This owner refused, or was offered a different copy.
             (Progress::Offered(offered), Phase::Store(record))
                 if progress.recall().is_some() || !Arc::ptr_eq(&offered, record) =>
             {

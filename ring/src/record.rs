@@ -25,8 +25,8 @@ pub const MAX_SIBLINGS: usize = 64;
 /// 8 MiB: the same for all of them together. Nodes send each other whole records, of 48 MiB at most.
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
 
-/// An owner, from one of its starts to the next. An owner that restarts may have forgotten its last writes, so it
-/// continues as another actor.
+/// An owner, for as long as it knows all its own writes. When it may have forgotten one, for example after a restart,
+/// it continues as another actor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor(pub u64);
 

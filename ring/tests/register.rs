@@ -44,7 +44,7 @@ enum Broken {
     Offer,
     /// An owner votes for every attempt of a write.
     Votes,
-    /// The coordinator takes an offer without a reply for refused.
+    /// The coordinator treats an unanswered offer as refused.
     Doubt,
 }
 

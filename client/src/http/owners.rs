@@ -43,7 +43,7 @@ impl Owners {
 }
 
 impl Client {
-    /// Fetches the slot table in the background if it is time. `answer` is that to a request for a key.
+    /// Fetches the slot table in the background when a refresh is due. `answer` comes from a request for a key.
     pub(super) fn refresh_owners_when_due(&self, answer: &Answer) {
         let owners = &self.shared.owners;
         let Some(version) = answer.number(header::LAYOUT) else { return };

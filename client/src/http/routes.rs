@@ -28,7 +28,7 @@ pub(super) enum Aim {
     Any,
     /// The leader, or any node while the leader is unknown.
     Leader,
-    /// The first of these owners of a key that works from here, or else any node.
+    /// The first of these owners that the client can reach, or else any node.
     Owners([Option<Uuid>; 3]),
 }
 

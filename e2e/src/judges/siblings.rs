@@ -4,8 +4,9 @@
 //! [`atomic`](super::atomic) looks only at the latest value, and [`gone`](super::gone) only at values that an earlier
 //! answer lacked.
 //!
-//! A write that a second owner repeats can have two dots. A client that replaces the acknowledged dot replaces both. A
-//! client that replaces the other dot may leave the acknowledged one.
+//! This judge tolerates two dots for a repeated write, although votes rule that out for quorum writes.
+//! A client that replaces the acknowledged dot replaces both.
+//! A client that replaces the other dot may leave the acknowledged one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! This node as the author of versions.
 //!
-//! An [`Actor`] must know all its own writes of a key, because its next version covers them. So it writes a key once at a
-//! time, and another actor takes its place when the node forgets a write. Each actor adds 16 bytes to the keys that it
-//! writes, so the node replaces it only in the affected range of hashes.
+//! An [`Actor`] must know all its own writes of a key, because its next version covers them. So it handles one write
+//! of a key at a time. Another actor takes its place when the node forgets a write. Each actor adds 16 bytes to the
+//! records that it writes, so the node replaces it only in the affected range of hashes.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -35,7 +35,7 @@ impl Actors {
         self.range(hash).1.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until every write has ended that has begun so far.
+    /// Waits for all writes that are already running.
     pub(super) async fn finish_writes(&self) {
         for (lock, _) in &self.0 {
             if lock.try_lock().is_err() {

@@ -26,11 +26,11 @@ struct Running<'a> {
     ring: &'a Ring,
     store: Arc<RingStore>,
     layout: Arc<Layout>,
-    /// That of the first layout. The copies were read after it.
+    /// The horizon when the operation began, before it read any copy.
     horizon: u64,
     me: NodeNumber,
     key: RingKey,
-    /// `None`: a read. Its age is that at `began`.
+    /// The write's attempt, with its age as of `began`; `None` for a read.
     attempt: Option<Attempt>,
     began: Instant,
     operation: Operation,
@@ -78,7 +78,7 @@ impl Ring {
         if !slot.readers().contains(&me) {
             return Err(RingError::NotOwner);
         }
-        // The write may be late, and its sender may have had it applied by earlier owners.
+        // The request may have been delayed, and earlier owners may already have applied the write.
         if change.is_some() && slot.epoch > this_try.version {
             return Err(RingError::Moved(layout.version));
         }

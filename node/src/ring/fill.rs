@@ -23,7 +23,7 @@ use crate::storage::state::StateError;
 
 /// The pause after a failure, for example while an owner is away.
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a page may take. It waits for the rate of its sender, behind those of all other new owners.
+/// How long a page may take. The sender's throttle may queue it behind the pages for all other new owners.
 const PAGE_ANSWER: Duration = Duration::from_secs(600);
 /// Slots that are moved at once.
 const SLOTS: usize = 16;
@@ -100,7 +100,7 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
         return Ok(true);
     }
     let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| id(layout, *owner)).collect();
-    // Usually only the first one sends records, so each is the first for some slots.
+    // Usually only the first owner sends records, so the order rotates to spread the load.
     let first = at % owners.len().max(1);
     owners.rotate_left(first);
     owners.sort_by_key(|owner| !ring.is_alive(*owner));

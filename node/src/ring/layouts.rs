@@ -17,7 +17,7 @@ use crate::storage::Storage;
 pub(super) struct Layouts(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Layouts {
-    /// The version that this node used so long ago; 0 if it does not know.
+    /// The version that this node used `age` ago; 0 if it does not know.
     pub(super) fn used_before(&self, age: Duration) -> u64 {
         self.0.lock().iter().rfind(|(_, since)| since.elapsed() >= age).map_or(0, |(version, _)| *version)
     }

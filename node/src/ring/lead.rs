@@ -64,8 +64,8 @@ pub(super) async fn run(ring: Arc<Ring>) {
     }
 }
 
-/// The members that this leader has not reached for `replace-after`, or since they lost their slots. `silent` remembers
-/// since when. A new leader starts over, which only delays the moves.
+/// The unreachable members that have been silent for `replace-after`, or have already lost their slots. `silent`
+/// records when each fell silent. A new leader starts over, which only delays the moves.
 fn dead(ring: &Ring, layout: &Layout, silent: &mut BTreeMap<Uuid, Instant>) -> BTreeSet<Uuid> {
     let ids = layout.members.values().map(|member| member.id).filter(|id| *id != ring.me && !ring.view.reached(*id));
     *silent = ids.map(|id| (id, silent.get(&id).copied().unwrap_or_else(Instant::now))).collect();

@@ -30,7 +30,7 @@ impl Ring {
         let deadline = now + timeout;
         // A later try would time out, and turn a refusal into an unknown outcome.
         let last_try = deadline - timeout / 10;
-        // Set once an attempt may have applied the write: the age of that attempt at some time.
+        // Set once an attempt may have applied the write: that attempt's age, and when it was measured.
         let mut doubt = request.change.as_ref().and_then(|change| change.sent_before).map(|age| (age, now));
         self.create(deadline)
             .await

@@ -36,7 +36,7 @@ use crate::storage::Storage;
 use crate::storage::ring::{RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
-/// How often the node looks whether its records have failed, or are still in use.
+/// How often the node checks whether its store has failed, or whether the previous store is still in use.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// The ring keyspace of this node.
@@ -133,7 +133,7 @@ impl Ring {
         rpc::serve(stream.into_split(), |call| self.answer(call)).await
     }
 
-    /// Waits until this node can store no record any more. Returns why, and whether the reason is a full disk.
+    /// Waits until this node can no longer store records. Returns why, and whether the reason is a full disk.
     pub(crate) async fn failed(&self) -> (StateError, bool) {
         loop {
             sleep(LOOK).await;
@@ -233,7 +233,7 @@ impl Ring {
     pub(super) async fn store(&self) -> Result<Arc<RingStore>, StateError> {
         match self.opened() {
             Some(store) => Ok(store),
-            // In a box, so that each request does not carry the room for it.
+            // The box keeps the future of each request small.
             None => Box::pin(self.open()).await,
         }
     }

@@ -6,7 +6,7 @@ use muster_ring::Record;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// Bytes that a record counts for at least. A short record takes as much processor time as one of this size.
+/// The minimum cost of a record, in bytes. A short record takes as much processor time as one of this size.
 pub(super) const LEAST: usize = 128;
 /// Work may be this far ahead of the rate, because timers have steps of a millisecond.
 const BURST: Duration = Duration::from_millis(2);

@@ -21,12 +21,13 @@ pub(super) type RingCalls = RpcClient<RingCall>;
 pub(crate) enum RingCall {
     /// Asks for a sign of life.
     Ping,
-    /// Asks an owner for its copy of a key. Before a write, the owner also says whether it recalls the write, and `votes`.
+    /// Asks an owner for its copy of a key. With `attempt`, the owner also says whether it recalls that write.
+    /// With `votes`, it is also asked to vote for the attempt.
     Read { epoch: u64, key: Bytes, attempt: Option<Attempt>, votes: bool },
     /// Has an owner merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
     ///
     /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
-    /// write is new there. The answer is otherwise that to [`Self::Read`].
+    /// write is new there. Otherwise it answers as it does to [`Self::Read`].
     Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
     /// Asks an owner for the records of a slot, after a key. It sends none if all of them together have this digest.
     Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
@@ -57,7 +58,7 @@ pub(crate) struct RingRequest {
     pub(crate) timeout: Duration,
 }
 
-/// What the node that has taken a request adds each time that it asks an owner.
+/// The node that received a client's request sends this along each time it asks an owner.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Try {
     /// The [`Attempt::number`].

@@ -91,7 +91,7 @@ impl Shared {
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(failed)?;
         synced.await.map_err(|_| closed())?.map_err(failed)?;
-        // To move the other tasks to another thread costs more than a batch.
+        // `in_place` moves other tasks to another thread, which costs more than a commit that does not block.
         if self.generation.engine()?.is_calm() { self.commit(records) } else { in_place(|| self.commit(records)) }?;
         let mut waiting = self.waiting.lock();
         for Merged { entry, key, .. } in records {
@@ -102,7 +102,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Applies the entries that a crash has kept from the engine, and recalls the writes of all entries.
+    /// Applies the entries that the engine lacks after a crash, and notes the writes of all entries as recent.
     pub(super) fn replay(&self) -> Result<(), StateError> {
         let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         let (applied, bounds) = (applied(&self.generation)?.position, self.log.bounds());

@@ -120,7 +120,7 @@ impl Future for Merging {
 pub enum Offer {
     /// The copy is being stored.
     Taken(Merging),
-    /// The copy misses something of this record, or the write is not new here.
+    /// The offered copy does not cover this node's record, or the write is not new here.
     Refused(Record, Recall),
 }
 
@@ -211,7 +211,7 @@ impl RingStore {
         self.shared.latest(&self.shared.waiting.lock(), key)
     }
 
-    /// The same, and what this node knows about a write. If it `votes`, see [`Recent::vote`].
+    /// Returns the latest record and what this node knows about a write. With `votes`, it also [votes](Recent::vote).
     ///
     /// # Errors
     /// When the disk fails.

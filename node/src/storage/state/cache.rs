@@ -3,6 +3,8 @@
 //! The engine's own cache holds blocks of tables. After many overwrites, most of them are of deleted tables. This cache
 //! holds live rows only. It saves the search through the tables, for the applier as well.
 //!
+//! Each keyspace has its own cache. In the ring, the journal and `RingStore::remove` have the role of the applier.
+//!
 //! Only the applier changes keys, and it updates the cache before it reports them as applied. A reader stores a row
 //! that it read from the engine only if the shard has not changed since it looked. So an old row never replaces a newer
 //! one.
