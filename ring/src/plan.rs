@@ -206,7 +206,7 @@ pub enum Needed {
 pub fn forget(layout: &Layout, id: Uuid) -> Result<Option<LayoutChange>, Needed> {
     let number = layout.number(id).ok_or(Needed::Unknown)?;
     let member = layout.members.get(&number).ok_or(Needed::Unknown)?;
-    let slots = layout.slots.iter().filter(|slot| slot.holders().contains(&number)).count();
+    let slots = layout.slots.iter().filter(|slot| slot.is_held_by(number)).count();
     match (member.left, slots) {
         (None, _) => Err(Needed::Member),
         (Some(_), 1..) => Err(Needed::Owner(slots)),
@@ -387,7 +387,7 @@ mod tests {
             }
         }
         let gone = layout.number(Uuid::from_u128(4)).unwrap();
-        assert!(layout.slots.iter().all(|slot| !slot.holders().contains(&gone)));
+        assert!(layout.slots.iter().all(|slot| !slot.is_held_by(gone)));
         settle(&mut layout, &ids(&[1, 2, 3, 5]));
     }
 

@@ -441,7 +441,7 @@ impl World {
         if now.epoch == node.layout.version {
             node.epoch_since = at;
         }
-        if !now.holders().contains(&number) && node.record != Record::default() {
+        if !now.is_held_by(number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
             (node.record, node.recent) = (Record::default(), Recent::new(time(at)));
             node.start += 1;

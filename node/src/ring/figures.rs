@@ -20,7 +20,7 @@ const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Counts requests and repairs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Figures {
     outcomes: [AtomicU64; OUTCOMES.len()],
     forwarded: AtomicU64,
@@ -28,11 +28,6 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    pub(super) fn new() -> Self {
-        let outcomes = std::array::from_fn(|_| AtomicU64::new(0));
-        Self { outcomes, forwarded: AtomicU64::new(0), exchanged: AtomicU64::new(0) }
-    }
-
     /// Counts a client's request that has ended.
     pub(super) fn answered(&self, result: &Result<Found, RingError>) {
         let outcome = match result {

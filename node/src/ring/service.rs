@@ -114,7 +114,7 @@ impl Ring {
             clock: AtomicU64::new(0),
             handed_off: AtomicU64::new(0),
             settled: AtomicU64::new(0),
-            figures: Figures::new(),
+            figures: Figures::default(),
             hints: Arc::default(),
         });
         let tasks = [

@@ -180,9 +180,9 @@ mod tests {
         cache.change("read", Some(row(100)));
         for at in 0..20_000 {
             assert!(cache.get("read").is_ok(), "after {at}");
-            cache.change(&format!("{at}"), Some(row(100)));
+            cache.change(format!("{at}"), Some(row(100)));
             if at % 3 == 0 {
-                cache.change(&format!("{at}"), None);
+                cache.change(format!("{at}"), None);
             }
         }
         for shard in &cache.shards {
