@@ -285,6 +285,18 @@ async fn no_zone_has_two_copies_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_write_avoids_the_first_owner() {
+    let cluster = Cluster::start(3).await;
+    cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
+    let owners = owners(&cluster, "key").await.owners;
+    let last = cluster.nodes.iter().find(|node| node.name() == owners[2]).unwrap();
+    let forwarded = async || last.metric::<u64>(&cluster.http, "muster_ring_forwarded_requests_total").await.unwrap();
+    let before = forwarded().await;
+    cluster.http.put(last.url("/d/key?sent_before=1ms&timeout=30s"), "new").ok().await;
+    assert_eq!(forwarded().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_silent_owner_fails_no_request() {
     let cluster = Cluster::start(4).await;
     put(&cluster, 0, "key0", "old").await;

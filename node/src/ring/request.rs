@@ -101,6 +101,10 @@ impl Ring {
         let Some(slot) = layout.slot(layout.hash(&request.key)) else { return Vec::new() };
         let ids = slot.readers().iter().filter_map(|node| layout.members.get(node)).map(|member| member.id);
         let mut owners: Vec<Uuid> = ids.collect();
+        // The first owner has probably left the earlier attempt unanswered. Gossip takes seconds to notice.
+        if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
+            owners.reverse();
+        }
         owners.sort_by_key(|id| (request.change.is_some() || *id != self.me, !self.is_alive(*id)));
         owners
     }
