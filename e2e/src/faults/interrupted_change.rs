@@ -80,6 +80,8 @@ async fn join_and_leave(world: &mut World, hold: Duration) -> Result<Vec<String>
 }
 
 async fn take_a_place(world: &mut World, hold: Duration) -> Result<Vec<String>, String> {
+    // An earlier attempt has wiped a disk, too. The ring needs its third copies back before the next one.
+    world.whole(2 * WITHIN).await?;
     let victim = world.follower().await?;
     world.cluster.nodes[victim].kill();
     world.wipe(victim);
