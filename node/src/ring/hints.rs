@@ -72,9 +72,11 @@ impl Ring {
                 return;
             }
             let send = async |key: Bytes| {
-                // It may have given up the key meanwhile.
-                let is_done =
-                    self.epoch_of(&key, owner).is_none() || self.send_record(owner, &self.ring_key(&key)).await;
+                // The owner may have given up the key meanwhile.
+                if self.epoch_of(&key, owner).is_none() {
+                    return true;
+                }
+                let is_done = self.send_record(owner, &self.ring_key(&key)).await;
                 if is_done {
                     self.figures.exchanged(1)
                 } else {
