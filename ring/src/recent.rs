@@ -33,7 +33,7 @@ pub struct Attempt {
     pub age: Duration,
 }
 
-/// What an owner knows about a write.
+/// Whether an owner has seen a write before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Recall {
     /// It has seen no other attempt.
@@ -73,7 +73,7 @@ impl Recent {
         self.newer.extend(copy.versions().iter().map(|version| (version.write, Noted::Stored)));
     }
 
-    /// What this owner knows about the write of an attempt.
+    /// Returns whether this owner has stored the write, or has voted for another attempt.
     pub fn recall(&self, attempt: Attempt, now: Duration) -> Recall {
         match self.newer.get(&attempt.write).or_else(|| self.older.get(&attempt.write)) {
             Some(Noted::Stored) => Recall::Known,

@@ -41,7 +41,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
             }
             continue;
         };
-        // A request that opens the files may be cancelled before that is done.
+        // This task opens the files, because a request could time out before they are open.
         if now.slots.iter().any(|slot| slot.is_held_by(me))
             && let Err(error) = ring.store().await
         {

@@ -52,7 +52,7 @@ pub(crate) struct Ring {
     pub(super) layouts: Arc<Layouts>,
     pub(super) actors: Actors,
     pub(super) throttle: Throttle,
-    /// Runs the connections to the other nodes.
+    /// Runs the tasks that wait for late replies, so that these wake no HTTP thread.
     pub(super) runtime: Handle,
     storage: Arc<Storage>,
     /// Opened when it is first used.

@@ -115,7 +115,7 @@ impl Future for Merging {
     }
 }
 
-/// What became of an offer.
+/// This node's decision on an offer.
 #[derive(Debug)]
 pub enum Offer {
     /// The copy is being stored.
