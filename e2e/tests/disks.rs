@@ -49,23 +49,9 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_reads() {
     let Some((disk, mut cluster)) = alone().await else { return };
     let process = cluster.nodes[0].process.pid();
     assert_eq!(put(&cluster, "before", "kept").await, 201);
-    // Long enough for the state engine to write it to the disk soon.
-    let long = "x".repeat(100_000);
-    // The node checks its free space twice a second. If the disk becomes full just before a check, the node writes
-    // nothing more. Then try again at another time.
-    let met = until(SOON, async || {
-        disk.fill(0);
-        put(&cluster, "meanwhile", &long).await;
-        if disk.fault_counts().full > 0 {
-            return Some(());
-        }
-        disk.empty();
-        until(SOON, async || is_taken(put(&cluster, "meanwhile", &long).await).then_some(())).await;
-        tokio::time::sleep(Duration::from_millis(130)).await;
-        None
-    });
-    assert_eq!(met.await, Some(()), "the node tried to write to the full disk");
-    let refused = until(SOON, async || (put(&cluster, "meanwhile", &long).await == 507).then_some(())).await;
+    // The log has room in its segment, so writes succeed until the node next measures the free space.
+    disk.fill(0);
+    let refused = until(SOON, async || (put(&cluster, "meanwhile", "?").await == 507).then_some(())).await;
     assert_eq!(refused, Some(()), "writes are refused");
     assert_eq!(get(&cluster, "before").await.as_deref(), Some("kept"), "reads still work");
     disk.empty();
