@@ -398,6 +398,37 @@ async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn slots_continue_from_their_last_copy() {
+    let mut cluster = Cluster::start(5).await;
+    let keys = || (0..50).map(|number| format!("key{number}"));
+    for key in keys() {
+        cluster.http.put(at(&cluster, 0, &format!("/d/{key}")), "kept").query("w", "all").ok().await;
+    }
+    let endpoint = cluster.endpoint(0);
+    let muster = async |args: &[&str]| run("muster", &[&["--endpoint", &endpoint], args].concat(), b"").await;
+    let succeeds = async |args: &[&str]| {
+        eventually(&args.join(" "), SOON, async || (muster(args).await.status == Some(0)).then_some(())).await;
+    };
+    [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());
+    for lost in ["n4", "n5"] {
+        succeeds(&["remove", lost]).await;
+    }
+    eventually("the ring names its slots without a majority", SOON, async || {
+        let refused = muster(&["ring", "forget", "n4"]).await.exits(1);
+        (refused.err.contains("--force") && ring(&cluster).await.unavailable > 0).then_some(())
+    })
+    .await;
+    for lost in ["n4", "n5"] {
+        succeeds(&["ring", "forget", "--force", lost]).await;
+    }
+    settled(&cluster, 3).await;
+    for key in keys() {
+        let read = cluster.http.get(at(&cluster, 1, &format!("/d/{key}"))).query("r", "all").ok().await;
+        assert_eq!(read.body, b"kept");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_ring_continues_from_one_disk() {
     let mut cluster = Cluster::start(3).await;
     for number in 0..50 {

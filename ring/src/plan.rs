@@ -201,20 +201,36 @@ pub enum Needed {
 /// Forgets the data of a member that is gone for good, so that the horizon advances without it. If the node returns, it
 /// sets its data aside. `None`: nothing has to change.
 ///
+/// With `force`, the member loses its slots without a move, and their other owners continue alone. A write is lost once
+/// all owners that had it are forgotten.
+///
 /// # Errors
 /// When the data may still be needed.
-pub fn forget(layout: &Layout, id: Uuid) -> Result<Option<LayoutChange>, Needed> {
+pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutChange>, Needed> {
     let number = layout.number(id).ok_or(Needed::Unknown)?;
     let member = layout.members.get(&number).ok_or(Needed::Unknown)?;
-    let slots = layout.slots.iter().filter(|slot| slot.is_held_by(number)).count();
-    match (member.left, slots) {
+    let held = || layout.slots.iter().enumerate().filter(|(_, slot)| slot.is_held_by(number));
+    match (member.left, held().count()) {
         (None, _) => Err(Needed::Member),
-        (Some(_), 1..) => Err(Needed::Owner(slots)),
+        (Some(_), slots @ 1..) if !force => Err(Needed::Owner(slots)),
         (Some(_), 0) if member.settled == NO_DATA => Ok(None),
-        (Some(_), 0) => {
+        (Some(_), _) => {
+            let (change, target) = (layout.change(), layout.target());
+            let slots = held().map(|(at, slot)| (at, without(slot, number, &target[at], change.version))).collect();
             let forgotten = Member { settled: NO_DATA, ..member.clone() };
-            Ok(Some(LayoutChange { members: vec![(number, forgotten)], ..layout.change() }))
+            Ok(Some(LayoutChange { members: vec![(number, forgotten)], slots, ..change }))
         }
+    }
+}
+
+/// A slot after the loss of a node. If that was its last holder, the target owners start it empty.
+fn without(slot: &Slot, lost: NodeNumber, target: &[NodeNumber], epoch: u64) -> Slot {
+    let others = |nodes: &[NodeNumber]| Vec::from_iter(nodes.iter().copied().filter(|node| *node != lost));
+    let next = slot.next.as_ref().map(|next| Move { owners: others(&next.owners), step: next.step });
+    match (others(&slot.owners), next.filter(|next| !next.owners.is_empty())) {
+        (owners, next) if !owners.is_empty() => Slot { epoch, owners, next },
+        (_, Some(next)) => Slot { epoch, owners: next.owners, next: None },
+        (_, None) => Slot { epoch, owners: target.to_vec(), next: None },
     }
 }
 
@@ -446,19 +462,39 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4]));
         let gone = Uuid::from_u128(3);
-        assert_eq!(forget(&layout, Uuid::from_u128(9)), Err(Needed::Unknown));
-        assert_eq!(forget(&layout, gone), Err(Needed::Member));
+        assert_eq!(forget(&layout, Uuid::from_u128(9), true), Err(Needed::Unknown));
+        assert_eq!(forget(&layout, gone, true), Err(Needed::Member));
         // No node reports, so its slots have not moved yet.
         assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 4]))).unwrap()));
-        assert_eq!(forget(&layout, gone), Err(Needed::Owner(768)));
+        assert_eq!(forget(&layout, gone, false), Err(Needed::Owner(768)));
         settle(&mut layout, &ids(&[1, 2, 4]));
         for member in layout.members.values_mut().filter(|member| member.id != gone) {
             member.settled = 5 * MINUTE;
         }
         assert_eq!(layout.horizon, 0);
-        let change = forget(&layout, gone).unwrap().unwrap();
+        let change = forget(&layout, gone, false).unwrap().unwrap();
         assert!(layout.apply(change));
-        assert_eq!((layout.horizon, forget(&layout, gone)), (5 * MINUTE, Ok(None)));
+        assert_eq!((layout.horizon, forget(&layout, gone, false)), (5 * MINUTE, Ok(None)));
+    }
+
+    #[test]
+    fn slots_continue_without_owners_that_are_lost() {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
+        let (before, wanted) = (layout.clone(), ids(&[1, 2, 3]));
+        assert!(layout.apply(next_change(&layout, &outlook(&wanted)).unwrap()));
+        for lost in [4, 5, 6] {
+            assert!(layout.apply(forget(&layout, Uuid::from_u128(lost), true).unwrap().unwrap()));
+        }
+        let is_left = |node: &NodeNumber| wanted.contains_key(&layout.members[node].id);
+        for (before, after) in before.slots.iter().zip(&layout.slots) {
+            let survivors: Vec<NodeNumber> = before.owners.iter().copied().filter(is_left).collect();
+            assert!(survivors.is_empty() || after.owners == survivors, "{before:?} to {after:?}");
+            assert!(after.spare(|node| is_left(&node)).is_some(), "{after:?}");
+            assert!(after == before || after.epoch > before.epoch);
+        }
+        settle(&mut layout, &wanted);
+        assert!(layout.slots.iter().all(|slot| slot.owners.len() == 3));
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl Run {
                 self.now += MINUTE;
                 self.settled.extend(nodes.iter().map(|node| (number(node), self.now)));
             }
-            ["forget", node] => match plan::forget(&self.layout, id(node)) {
+            ["forget", node] => match plan::forget(&self.layout, id(node), false) {
                 Ok(change) => assert!(self.layout.apply(change.unwrap())),
                 Err(needed) => return format!("refused: {needed:?}\n"),
             },

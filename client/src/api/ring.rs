@@ -72,6 +72,14 @@ pub struct Ring {
     pub nodes: Vec<RingNode>,
 }
 
+/// Body of `POST /cluster/ring/{id}/forget`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forget {
+    /// Forget the member although it still owns slots. A write is lost once all owners that had it are forgotten.
+    #[serde(default)]
+    pub force: bool,
+}
+
 /// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptDeletes {

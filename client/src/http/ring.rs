@@ -15,7 +15,7 @@ use super::error::Error;
 use super::target::{Target, add_query};
 use super::transport::{Answer, Request, Server};
 use super::write::{Call, Write};
-use crate::api::ring::{KeyOwners, Ring, RingKeys, Siblings};
+use crate::api::ring::{Forget, KeyOwners, Ring, RingKeys, Siblings};
 use crate::api::{Key, header};
 
 const CONTEXT: HeaderName = HeaderName::from_static(header::CONTEXT);
@@ -175,10 +175,12 @@ impl RingClient {
         self.client.look("/cluster/ring?show=repair").await
     }
 
-    /// Forgets the data of a member that is gone for good, so that the others can remove old tombstones. Refused while the
-    /// member is alive or still owns slots. If it returns, it sets its data of the ring aside.
-    pub async fn forget(&self, member: Uuid) -> Result<(), Error> {
-        self.client.change(format!("/cluster/ring/{member}/forget"), &serde_json::Map::new()).await
+    /// Forgets the data of a member that is gone for good, so that the others can remove old tombstones. If the member
+    /// returns, it sets its data of the ring aside.
+    ///
+    /// Refused while the member is alive. Without [`Forget::force`], also refused while it still owns slots.
+    pub async fn forget(&self, member: Uuid, how: Forget) -> Result<(), Error> {
+        self.client.change(format!("/cluster/ring/{member}/forget"), &how).await
     }
 
     /// Names the owners of a key.

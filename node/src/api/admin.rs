@@ -325,14 +325,14 @@ impl Admin {
         self.replication.requests.remove(id, Instant::now() + timeout).await.map_err(|refusal| self.refused(refusal))
     }
 
-    /// Forgets the ring's data of a member that is gone for good, so that old tombstones can be removed without it.
-    pub(crate) async fn forget(&self, ring: &Ring, id: Uuid, timeout: Duration) -> Result<(), AdminError> {
+    /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
+    pub(crate) async fn forget(&self, ring: &Ring, id: Uuid, force: bool, timeout: Duration) -> Result<(), AdminError> {
         let deadline = Instant::now() + timeout;
         let layout = ring.layout();
         let name = layout.number(id).map_or_else(|| id.to_string(), |number| ring.name(&layout, number));
         let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
         loop {
-            let change = match plan::forget(&ring.layout(), id) {
+            let change = match plan::forget(&ring.layout(), id, force) {
                 Ok(None) => return Ok(()),
                 Err(Needed::Unknown) => return Err(AdminError::NotFound(format!("the ring has no member {id}"))),
                 Ok(Some(_)) | Err(_) if ring.is_alive(id) => {
@@ -345,7 +345,8 @@ impl Admin {
                 }
                 Err(Needed::Owner(slots)) => {
                     return refuse(format!(
-                        "{name} still owns {slots} slots; `muster ring` shows when others have them"
+                        "{name} still owns {slots} slots; `muster ring` shows when others have them. If they cannot \
+                         move because a second disk is lost, see `--force` in `muster ring forget --help`"
                     ));
                 }
                 Ok(Some(change)) => change,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use muster_client::Client;
 use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring as Layout, RingNode};
 use muster_client::http::{Consistency, RingClient, RingEntry, RingWrite};
+use muster_client::{Client, api};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -67,10 +67,18 @@ enum Action {
   muster remove n3
   muster ring forget n3
 
-The cluster refuses (exit status 1) while the node is alive, or still owns a part of the ring.")]
+If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
+  muster remove n3; muster remove n4
+  muster ring forget --force n3; muster ring forget --force n4
+
+The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node owns slots.")]
 struct Forget {
     #[arg(help = node::HELP)]
     node: String,
+
+    /// Forget the node although it still owns slots. Writes that only forgotten nodes had are lost
+    #[arg(long)]
+    force: bool,
 }
 
 /// Read a key of the ring
@@ -328,14 +336,18 @@ impl Named for RingNode {
 impl Forget {
     async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
         let nodes = ring.layout().await?.nodes;
-        let RingNode { id, name, .. } = node::resolve(&self.node, &nodes)?;
-        ring.forget(*id).await?;
+        let RingNode { id, name, slots, .. } = node::resolve(&self.node, &nodes)?;
+        ring.forget(*id, api::ring::Forget { force: self.force }).await?;
         match format {
             Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
             Format::Plain => output::line(&id.to_string())?,
             Format::Table => {
                 let (name, id) = (output::escaped(name.as_bytes()), node::short(*id));
                 output::line(&format!("{name} ({id}) is forgotten: the ring goes on without its data"))?;
+                if self.force && *slots > 0 {
+                    let slots = output::count(*slots, "slot", "slots");
+                    output::line(&format!("it owned {slots}; writes to them are lost unless another owner has them"))?;
+                }
             }
         }
         Ok(())

@@ -45,7 +45,10 @@ pub(super) async fn remove(
     id: &str,
     is_live: bool,
 ) -> Result<HttpResponse, ApiError> {
-    let (id, timeout) = member_call(app, request, payload, id).await?;
+    #[derive(serde::Deserialize)]
+    struct Nothing {}
+    let id = member(id)?;
+    let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
     if is_live {
         app.admin.leave(id, timeout).await?;
     } else {
@@ -54,22 +57,8 @@ pub(super) async fn remove(
     Ok(answer::ok(&app.admin.members()))
 }
 
-/// The member and the timeout of a call without a body.
-pub(super) async fn member_call(
-    app: &AppState,
-    request: &HttpRequest,
-    payload: Payload,
-    id: &str,
-) -> Result<(Uuid, Duration), ApiError> {
-    #[derive(serde::Deserialize)]
-    struct Nothing {}
-    let id = member(id)?;
-    let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
-    Ok((id, timeout))
-}
-
 /// The timeout and the body of a call that changes something.
-async fn arguments<T: DeserializeOwned>(
+pub(super) async fn arguments<T: DeserializeOwned>(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -79,7 +68,7 @@ async fn arguments<T: DeserializeOwned>(
     Ok((timeout, json(app, request, payload, known).await?))
 }
 
-fn member(raw: &str) -> Result<Uuid, ApiError> {
+pub(super) fn member(raw: &str) -> Result<Uuid, ApiError> {
     let shown: String = raw.chars().take(64).collect();
     raw.parse().map_err(|_| {
         ApiError::bad_request(format!("`{shown}` is not the id of a member; /cluster/members lists the ids"))

@@ -8,7 +8,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::join_all;
 use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
-use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
+use muster_client::api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
 use muster_ring::layout::NO_DATA;
 use muster_ring::{Layout, NodeNumber, Record};
 
@@ -42,8 +42,9 @@ pub(super) async fn forget(
     payload: Payload,
     id: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let (id, timeout) = cluster::member_call(app, request, payload, id).await?;
-    app.admin.forget(&app.ring, id, timeout).await?;
+    let id = cluster::member(id)?;
+    let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
+    app.admin.forget(&app.ring, id, force, timeout).await?;
     Ok(answer::ok(&overview(app).await?))
 }
 

@@ -446,7 +446,10 @@ impl Report {
                 "{} of {} slots of the ring have too few live owners, because {away}: most requests for their keys fail",
                 ring.unavailable, ring.slots
             );
-            self.add(Level::Critical, what, format!("Bring back {back}. No data is lost meanwhile."));
+            let advice = format!(
+                "Bring back {back}. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
+            );
+            self.add(Level::Critical, what, advice);
         } else if ring.failures_tolerated == 0 && is_one_away {
             let what = format!("some keys of the ring would be unavailable after one more failure, because {away}");
             let advice = format!("Bring back {back}. Or use `muster remove`, and other nodes copy the data.");
