@@ -62,7 +62,7 @@ impl Leave {
             let name = output::escaped(member.name.as_bytes());
             let _ = writeln!(
                 io::stderr(),
-                "muster: other nodes copy the data of {name} first; `muster ring` shows how far"
+                "muster: waiting for other nodes to copy the data of {name}; `muster ring` shows the progress"
             );
             while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
                 sleep(LOOK).await;
@@ -73,10 +73,10 @@ impl Leave {
     }
 }
 
-/// Whether a node has slots of the ring, but is to have none.
+/// Whether the ring plans no slots for a live node. A dead node loses its slots too, but it does not leave.
 async fn is_giving_its_data_away(client: &Client, id: Uuid) -> bool {
     let ring = client.ring().layout().await;
-    ring.is_ok_and(|ring| ring.nodes.iter().any(|node| node.id == id && node.target == 0))
+    ring.is_ok_and(|ring| ring.nodes.iter().any(|node| node.id == id && node.alive && node.target == 0))
 }
 
 impl Remove {
