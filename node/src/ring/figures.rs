@@ -46,9 +46,9 @@ impl Figures {
         self.forwarded.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts records that differed between this node and another owner.
-    pub(super) fn exchanged(&self, records: usize) {
-        self.exchanged.fetch_add(records as u64, Ordering::Relaxed);
+    /// Counts a record that differed between this node and another owner, and is the same now.
+    pub(super) fn exchanged(&self) {
+        self.exchanged.fetch_add(1, Ordering::Relaxed);
     }
 }
 

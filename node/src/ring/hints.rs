@@ -78,7 +78,7 @@ impl Ring {
                 }
                 let is_done = self.send_record(owner, &self.ring_key(&key)).await;
                 if is_done {
-                    self.figures.exchanged(1)
+                    self.figures.exchanged()
                 } else {
                     self.hints.note(owner, &key)
                 }

@@ -144,7 +144,6 @@ impl Comparison<'_> {
                 }
             }
             keys.extend(own.into_keys());
-            self.ring.figures.exchanged(keys.len());
             for some in keys.chunks(RECORDS) {
                 for exchanged in join_all(some.iter().map(|key| self.exchange(key))).await {
                     let (is_done, is_news) = exchanged?;
@@ -187,6 +186,9 @@ impl Comparison<'_> {
             new.map(|version| version.dot.timestamp).any(|timestamp| timestamp < self.began)
         };
         let is_done = theirs == merged || self.ring.send_record(self.peer, key).await;
+        if is_done {
+            self.ring.figures.exchanged();
+        }
         Ok((is_done && !is_old(&merged), merged != before))
     }
 }
