@@ -11,7 +11,6 @@ use super::clock;
 use super::service::Ring;
 use super::wire::{Found, RingAnswer, RingCall, RingError};
 use crate::metrics::{Kind, Text};
-use crate::storage::state::StateError;
 
 /// The outcomes of requests: `ok`, or the code of the error that the client receives.
 const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not_ready", "internal"];
@@ -59,12 +58,9 @@ impl Ring {
     }
 
     /// The age of the oldest delete that this node keeps.
-    pub(crate) async fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
-        if !self.has_store() {
-            return Ok(None);
-        }
-        let failed = |error: StateError| RingError::Storage(error.0);
-        let oldest = self.store().await.and_then(|store| store.oldest_tombstone()).map_err(failed)?;
+    pub(crate) fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
+        let Some(store) = self.opened() else { return Ok(None) };
+        let oldest = store.oldest_tombstone().map_err(|error| RingError::Storage(error.0))?;
         // The last 16 bits of a timestamp are a counter.
         Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(timestamp >> 16))))
     }

@@ -118,6 +118,6 @@ pub(super) async fn get(app: &AppState) -> HttpResponse {
     text.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
     process(&mut text);
     app.admin.collect(&mut text).await;
-    layout::collect(app, &mut text).await;
+    layout::collect(app, &mut text);
     HttpResponse::Ok().insert_header((header::CONTENT_TYPE, TEXT)).body(text.into_string())
 }
