@@ -443,7 +443,7 @@ impl Get {
             Some(value) => output::bytes(value)?,
             None => {}
         }
-        if let [entry] = &entries[..] {
+        if let (false, [entry]) = (self.siblings, &entries[..]) {
             mention_siblings(&entry.key, entry.siblings);
         }
         let missing =
