@@ -152,17 +152,16 @@ impl Ring {
 
     /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
     pub(super) async fn create(&self, deadline: Instant) -> Result<(), RingError> {
-        while self.layout.borrow().version == 0 {
-            let mut layout = self.layout.clone();
-            if self.storage.state().layout().borrow().version == 0 {
-                Box::pin(self.propose_first_layout(deadline)).await?;
-            }
-            let exists = timeout_at(deadline, layout.wait_for(|layout| layout.version > 0)).await;
-            exists
-                .map_err(|_| RingError::NotReady("this node has not seen the ring's layout yet".to_owned()))
-                .map(drop)?;
+        if self.layout.borrow().version > 0 {
+            return Ok(());
         }
-        Ok(())
+        if self.storage.state().layout().borrow().version == 0 {
+            Box::pin(self.propose_first_layout(deadline)).await?;
+        }
+        match timeout_at(deadline, self.layout.clone().wait_for(|layout| layout.version > 0)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(RingError::NotReady("this node has not seen the ring's layout yet".to_owned())),
+        }
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
