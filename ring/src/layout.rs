@@ -254,6 +254,18 @@ impl Layout {
     }
 }
 
+impl Member {
+    /// Whether the node may have data that is nowhere else.
+    pub fn may_have_data(&self) -> bool {
+        self.settled != NO_DATA
+    }
+
+    /// Whether the node should own slots, or may still have data to hand off.
+    pub fn is_present(&self) -> bool {
+        self.left.is_none() || self.may_have_data()
+    }
+}
+
 impl Slot {
     /// The owners after the present move.
     pub fn latest_owners(&self) -> &[NodeNumber] {

@@ -117,7 +117,8 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
 
 /// After a recovery from one disk, that node owns everything. Other nodes may return with their data and hand it off.
 fn recovered(layout: &Layout, outlook: &Outlook) -> LayoutChange {
-    let survivor = outlook.survivor.filter(|number| layout.members.contains_key(number));
+    // A forgotten member sets its data aside at each start, so it must not own anything again.
+    let survivor = outlook.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
     let survivor = survivor.unwrap_or_else(|| unused(layout));
     let others = layout.members.iter().filter(|(number, _)| **number != survivor);
     let left = |member: &Member| Some(member.left.unwrap_or(outlook.now));
@@ -507,5 +508,16 @@ mod tests {
         assert_eq!(layout.number(seen.leader), survivor);
         assert!(layout.slots.iter().all(|slot| slot.owners == survivor.into_iter().collect::<Vec<_>>()));
         assert_eq!(next_change(&layout, &seen), None);
+    }
+
+    #[test]
+    fn a_forgotten_survivor_gets_a_new_number() {
+        let (mut layout, leader) = (Layout::default(), Uuid::from_u128(2));
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        settle(&mut layout, &ids(&[1, 3]));
+        assert!(layout.apply(forget(&layout, leader, false).unwrap().unwrap()));
+        let seen = Outlook { cluster: Uuid::max(), leader, survivor: layout.number(leader), ..outlook(&ids(&[2])) };
+        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.may_have_data(leader));
     }
 }
