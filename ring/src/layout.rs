@@ -230,6 +230,16 @@ impl Layout {
         self.members.iter().rev().find(|(_, member)| member.id == id).map(|(number, _)| *number)
     }
 
+    /// The id of the member with this number.
+    pub fn id(&self, node: NodeNumber) -> Option<Uuid> {
+        self.members.get(&node).map(|member| member.id)
+    }
+
+    /// The name of a member, or its number if there is no such member.
+    pub fn name(&self, node: NodeNumber) -> String {
+        self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
     /// The member with this id, like [`Self::number`].
     pub fn member(&self, id: Uuid) -> Option<&Member> {
         self.members.get(&self.number(id)?)
@@ -237,7 +247,7 @@ impl Layout {
 
     /// Whether a node may have data that is nowhere else.
     pub fn may_have_data(&self, id: Uuid) -> bool {
-        self.member(id).is_some_and(|member| member.settled != NO_DATA)
+        self.member(id).is_some_and(Member::may_have_data)
     }
 
     /// The members that should own slots.

@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, NodeNumber, Slot, Step};
 use crate::quorum::majority;
+use crate::record::timestamp;
 
 /// A node that takes part in this many moves gets no further slot. So each slot has two sets of owners for a short time
 /// only.
@@ -22,8 +23,7 @@ const MOVES_PER_NODE: usize = 128;
 /// A node splits its slots when it would own fewer than this.
 const LEAST_REPLICAS: usize = 16;
 
-/// One minute of a timestamp, whose last 16 bits are a counter.
-const MINUTE: u64 = 60_000 << 16;
+const MINUTE: u64 = timestamp(60_000);
 
 /// 30 days: a member that has been away for longer is forgotten, and tombstones are removed without it. If it returns, it
 /// may still have values that others have deleted, so it sets its data aside.
@@ -138,15 +138,16 @@ fn unused(layout: &Layout) -> NodeNumber {
 
 fn changed_members(layout: &Layout, outlook: &Outlook) -> Vec<(NodeNumber, Member)> {
     // A node that has left, or was forgotten, returns as a new member.
-    let is_present = |number: &NodeNumber, member: &Member| {
-        layout.number(member.id) == Some(*number) && (member.left.is_none() || member.settled != NO_DATA)
-    };
+    let is_present =
+        |number: &NodeNumber, member: &Member| layout.number(member.id) == Some(*number) && member.is_present();
     let settled = settled(layout, outlook);
     let mut changed = Vec::new();
     let mut new = outlook.wanted.clone();
     for (number, member) in &layout.members {
         let zone = outlook.wanted.get(&member.id).filter(|_| is_present(number, member));
-        zone.map(|_| new.remove(&member.id));
+        if zone.is_some() {
+            new.remove(&member.id);
+        }
         // A node that returns may have handed off everything, and reports that. From now on it counts again.
         let reported = settled.get(number).copied().filter(|now| zone.is_none() || *now != NO_DATA);
         let settled = reported.unwrap_or(member.settled);
@@ -214,7 +215,7 @@ pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutCha
     match (member.left, held().count()) {
         (None, _) => Err(Needed::Member),
         (Some(_), slots @ 1..) if !force => Err(Needed::Owner(slots)),
-        (Some(_), 0) if member.settled == NO_DATA => Ok(None),
+        (Some(_), 0) if !member.may_have_data() => Ok(None),
         (Some(_), _) => {
             let (change, target) = (layout.change(), layout.target());
             let slots = held().map(|(at, slot)| (at, without(slot, number, &target[at], change.version))).collect();

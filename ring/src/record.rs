@@ -25,6 +25,16 @@ pub const MAX_SIBLINGS: usize = 64;
 /// 8 MiB: the same for all of them together. Nodes send each other whole records, of 48 MiB at most.
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
 
+/// The first timestamp of a millisecond. The last 16 bits of a timestamp are a counter.
+pub const fn timestamp(milliseconds: u64) -> u64 {
+    milliseconds << 16
+}
+
+/// The inverse of [`timestamp`].
+pub const fn milliseconds(timestamp: u64) -> u64 {
+    timestamp >> 16
+}
+
 /// An owner, for as long as it knows all its own writes. When it may have forgotten one, for example after a restart,
 /// it continues as another actor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

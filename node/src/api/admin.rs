@@ -328,8 +328,7 @@ impl Admin {
     /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
     pub(crate) async fn forget(&self, ring: &Ring, id: Uuid, force: bool, timeout: Duration) -> Result<(), AdminError> {
         let deadline = Instant::now() + timeout;
-        let layout = ring.layout();
-        let name = layout.number(id).map_or_else(|| id.to_string(), |number| ring.name(&layout, number));
+        let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
         let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
         loop {
             let change = match plan::forget(&ring.layout(), id, force) {

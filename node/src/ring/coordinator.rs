@@ -96,7 +96,7 @@ impl Ring {
             value: change.value,
             content_type: change.content_type,
         });
-        let is_away = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| !self.is_alive(member.id));
+        let is_away = |node: &NodeNumber| self.live_id(&layout, *node).is_none();
         let coordinator = Coordinator { me, away: slot.readers().iter().copied().filter(is_away).collect() };
         let operation = Operation::new(coordinator, slot, consistency, write);
         let (horizon, asked, storing, reasons) = (layout.horizon, Vec::new(), None, Vec::new());
@@ -172,7 +172,7 @@ impl Running<'_> {
     }
 
     fn send(&mut self, owner: NodeNumber, call: RingCall) {
-        let id = self.layout.members.get(&owner).map(|member| member.id).unwrap_or_default();
+        let id = self.layout.id(owner).unwrap_or_default();
         let (round, has_copy) = (self.operation.round(), matches!(call, RingCall::Store { .. }));
         self.asked.push(Asked { owner, round, has_copy, answer: self.ring.calls.send(id, call) });
     }
@@ -253,7 +253,7 @@ impl Running<'_> {
     fn explain(&self, failure: Failure) -> RingError {
         let name = |node: &NodeNumber| {
             let reason = self.reasons.iter().find(|(owner, _)| owner == node);
-            self.ring.name(&self.layout, *node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
+            self.layout.name(*node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
         };
         let error = match failure {
             Failure::TooFew(missing) => {

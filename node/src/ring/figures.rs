@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_client::api::ring::Repair;
 use muster_cluster::world;
+use muster_ring::record::milliseconds;
 use uuid::Uuid;
 
 use super::clock;
@@ -61,17 +62,12 @@ impl Ring {
     pub(crate) fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
         let Some(store) = self.opened() else { return Ok(None) };
         let oldest = store.oldest_tombstone().map_err(|error| RingError::Storage(error.0))?;
-        // The last 16 bits of a timestamp are a counter.
-        Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(timestamp >> 16))))
+        Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(milliseconds(timestamp)))))
     }
 
     /// Asks a node for the state of its repair. `None`: it does not answer.
     pub(crate) async fn repair_of(&self, id: Uuid) -> Option<Repair> {
-        let answer = if id == self.me {
-            self.own_figures()
-        } else {
-            self.calls.call(id, RingCall::Figures, PATIENCE).await.ok()?
-        };
+        let answer = self.ask(id, RingCall::Figures, PATIENCE).await?;
         let RingAnswer::Figures { keys, repaired, hints, compared_ms } = answer else { return None };
         Some(Repair { keys, repaired, hints, compared_ms })
     }
@@ -83,7 +79,7 @@ impl Ring {
             keys: self.records(),
             repaired: self.figures.exchanged.load(Ordering::Relaxed),
             hints: self.hints.count(),
-            compared_ms: (compared > 0).then(|| clock().saturating_sub(compared) >> 16),
+            compared_ms: (compared > 0).then(|| milliseconds(clock().saturating_sub(compared))),
         }
     }
 

@@ -6,11 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
-use futures_util::{FutureExt, StreamExt, stream};
-use muster_ring::layout::NO_DATA;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use muster_ring::quorum::majority;
-use muster_ring::{HashRange, Layout, Move, NodeNumber, Slot, Step};
+use muster_ring::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -49,30 +48,18 @@ pub(super) async fn run(ring: Arc<Ring>) {
         }
         ring.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
         // Others may have deleted what a forgotten member still has.
-        let hands_off = now.members.get(&me).is_some_and(|member| member.settled != NO_DATA) && ring.has_store();
-        let mut complete = true;
-        // The new owners come first: a move waits for them.
-        for fills in [true, false] {
-            let mut moves: Vec<BoxFuture<'_, Result<bool, StateError>>> = Vec::new();
-            for (at, slot) in now.slots.iter().enumerate() {
-                match (fills, &slot.next) {
-                    (true, Some(Move { step: Step::Fill, .. })) if slot.newcomers().any(|node| node == me) => {
-                        moves.push(fill(&ring, &now, at, slot).boxed());
-                    }
-                    (false, _) if hands_off && !slot.is_held_by(me) => {
-                        moves.push(hand_off(&ring, &now, at, slot).boxed());
-                    }
-                    _ => {}
-                }
-            }
-            let mut moved = stream::iter(moves).buffer_unordered(SLOTS);
-            while let Some(done) = moved.next().await {
-                complete &= done.unwrap_or_else(|error| {
-                    log::warn!("a part of the ring cannot be moved: {error}");
-                    false
-                });
+        let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && ring.has_store();
+        let (mut fills, mut hand_offs) = (Vec::new(), Vec::new());
+        for (at, slot) in now.slots.iter().enumerate() {
+            if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
+                fills.push(fill(&ring, &now, at, slot));
+            } else if hands_off && !slot.is_held_by(me) {
+                hand_offs.push(hand_off(&ring, &now, at, slot));
             }
         }
+        // The fills come first, because a move waits for them.
+        let mut complete = move_all(fills).await;
+        complete &= move_all(hand_offs).await;
         // While slots move, more removals follow.
         complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
         // A crash must not bring back what others may delete from now on.
@@ -90,8 +77,16 @@ pub(super) async fn run(ring: Arc<Ring>) {
     }
 }
 
-fn id(layout: &Layout, node: NodeNumber) -> Option<Uuid> {
-    layout.members.get(&node).map(|member| member.id)
+/// Moves a few slots at a time. Returns whether all have moved.
+async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
+    let (mut moved, mut complete) = (stream::iter(moves).buffer_unordered(SLOTS), true);
+    while let Some(done) = moved.next().await {
+        complete &= done.unwrap_or_else(|error| {
+            log::warn!("a part of the ring cannot be moved: {error}");
+            false
+        });
+    }
+    complete
 }
 
 /// Copies a slot from a majority of its owners. Returns false if too few of them have answered in this epoch.
@@ -99,7 +94,7 @@ async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bo
     if ring.filled.lock().contains(&(at, slot.epoch)) {
         return Ok(true);
     }
-    let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| id(layout, *owner)).collect();
+    let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| layout.id(*owner)).collect();
     // Usually only the first owner sends records, so the order rotates to spread the load.
     let first = at % owners.len().max(1);
     owners.rotate_left(first);
@@ -182,7 +177,7 @@ async fn give(
     records: &BTreeMap<RingKey, u64>,
     owner: NodeNumber,
 ) -> bool {
-    let Some(id) = id(layout, owner).filter(|id| ring.is_alive(*id)) else { return false };
+    let Some(id) = ring.live_id(layout, owner) else { return false };
     let versions =
         RingCall::Versions { range: range.number, digest: records.values().fold(0, |all, digest| all ^ digest) };
     let theirs: BTreeSet<(Bytes, u64)> = match ring.calls.call(id, versions, ANSWER).await {

@@ -68,7 +68,7 @@ impl Ring {
     /// Sends an owner the present records of the keys of which it has missed a write, if it answers.
     pub(super) async fn send_missed(&self, owner: NodeNumber) {
         loop {
-            if self.layout().members.get(&owner).is_none_or(|member| !self.is_alive(member.id)) {
+            if self.live_id(&self.layout(), owner).is_none() {
                 return;
             }
             let send = async |key: Bytes| {

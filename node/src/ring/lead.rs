@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_ring::layout::NO_DATA;
 use muster_ring::plan::{self, Outlook, Report, Wanted};
 use muster_ring::{Layout, Member, NodeNumber};
 use tokio::time::{Instant, timeout};
@@ -45,7 +44,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
             continue;
         }
         let seen = (now.version, ring.wanted(&dead(&ring, &now, &mut silent)));
-        let leaves = |member: &Member| member.left.is_some() && member.settled != NO_DATA && ring.is_alive(member.id);
+        let leaves = |member: &Member| member.left.is_some() && member.may_have_data() && ring.is_alive(member.id);
         if !moves && seen == last && asked.elapsed() < ASK && !now.members.values().any(leaves) {
             continue;
         }
@@ -76,21 +75,12 @@ fn dead(ring: &Ring, layout: &Layout, silent: &mut BTreeMap<Uuid, Instant>) -> B
 
 /// Asks all members that may have data.
 async fn reports(ring: &Ring, layout: &Layout, settled: bool) -> BTreeMap<NodeNumber, Report> {
-    let ask = async |number: NodeNumber, id| {
-        let call = RingCall::Report { settled };
-        let answer = match id == ring.me {
-            true => ring.answer(call).await,
-            false => ring.calls.call(id, call, REPORT).await.ok()?,
-        };
-        match answer {
-            RingAnswer::Report(report) => Some((number, report)),
-            _ => None,
-        }
+    let ask = async |number: NodeNumber, id| match ring.ask(id, RingCall::Report { settled }, REPORT).await? {
+        RingAnswer::Report(report) => Some((number, report)),
+        _ => None,
     };
     let members = layout.members.iter().filter(|(number, member)| {
-        (member.left.is_none() || member.settled != NO_DATA)
-            && layout.number(member.id) == Some(**number)
-            && ring.is_alive(member.id)
+        member.is_present() && layout.number(member.id) == Some(**number) && ring.is_alive(member.id)
     });
     join_all(members.map(|(number, member)| ask(*number, member.id))).await.into_iter().flatten().collect()
 }

@@ -36,8 +36,7 @@ impl Ring {
             let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
             for at in &open {
                 let owners = layout.slots.get(*at).map(|slot| slot.readers()).unwrap_or_default();
-                let is_dead =
-                    |owner: &&NodeNumber| layout.members.get(owner).is_none_or(|member| !self.is_alive(member.id));
+                let is_dead = |owner: &&NodeNumber| self.live_id(&layout, **owner).is_none();
                 if let Some(owner) = owners.iter().filter(|owner| !silent.contains(owner)).min_by_key(is_dead) {
                     asked.entry(*owner).or_default().push(*at);
                 }
@@ -46,15 +45,11 @@ impl Ring {
                 break;
             }
             let answered = join_all(asked.into_iter().map(async |(owner, slots)| {
-                let Some(id) = layout.members.get(&owner).map(|member| member.id) else { return (owner, slots, None) };
+                let Some(id) = layout.id(owner) else { return (owner, slots, None) };
                 let (prefix, after) = (prefix.clone(), after.clone());
                 let (version, slot_count) = (layout.version, layout.slots.len());
                 let call = RingCall::Keys { version, slot_count, slots: slots.clone(), prefix, after, limit };
-                let answer = match id == self.me {
-                    true => Some(self.answer(call).await),
-                    false => self.calls.call(id, call, ANSWER).await.ok(),
-                };
-                match answer {
+                match self.ask(id, call, ANSWER).await {
                     Some(RingAnswer::Keys { keys, more, moved }) => (owner, slots, Some((keys, more, moved))),
                     _ => (owner, slots, None),
                 }

@@ -39,6 +39,7 @@ pub(crate) use wire::{Change, Found, RING_STREAM, RingError, RingRequest};
 use std::time::Duration;
 
 use muster_cluster::world;
+use muster_ring::record::timestamp;
 
 /// The owners of a key, if there are as many nodes.
 pub(crate) const COPIES: usize = 3;
@@ -46,7 +47,7 @@ pub(crate) const COPIES: usize = 3;
 /// How long another node may take to answer one request. The other owners are asked at the same time.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// This machine's clock, as a timestamp. The last 16 bits are a counter.
+/// This machine's clock, as a timestamp.
 fn clock() -> u64 {
-    (world::wall_clock().as_millis() as u64) << 16
+    timestamp(world::wall_clock().as_millis() as u64)
 }

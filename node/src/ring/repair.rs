@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_cluster::world::{self, spawn_blocking};
-use muster_ring::layout::NO_DATA;
-use muster_ring::{HashRange, Layout, NodeNumber, Record, Slot};
+use muster_ring::{HashRange, Layout, Member, NodeNumber, Record, Slot};
 use tokio::time::sleep;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -74,7 +73,7 @@ async fn round(ring: &Ring) -> Result<(), StateError> {
     if is_complete && ring.layout().version == layout.version {
         ring.settled.store(began, Ordering::Relaxed);
         let previous = store.member().succeeds.and_then(|previous| layout.members.get(&previous));
-        if previous.is_some_and(|member| member.settled == NO_DATA) {
+        if previous.is_some_and(|member| !member.may_have_data()) {
             store.note(|member| member.succeeds = None)?;
         }
     }
@@ -153,7 +152,7 @@ impl Comparison<'_> {
             }
         }
         if received > 0 {
-            log::info!("copied {received} records of the ring from {}", self.ring.name(self.layout, self.peer));
+            log::info!("copied {received} records of the ring from {}", self.layout.name(self.peer));
         }
         Ok(is_complete)
     }
@@ -229,7 +228,7 @@ impl Ring {
     pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
         let (layout, Some(store)) = (self.layout(), self.opened()) else { return false };
         // Others may have deleted what a forgotten member still has.
-        let is_member = layout.members.get(&store.number).is_some_and(|member| member.settled != NO_DATA);
+        let is_member = layout.members.get(&store.number).is_some_and(Member::may_have_data);
         let (true, Some(member), Ok(record)) = (is_member, layout.members.get(&owner), store.latest(key)) else {
             return false;
         };

@@ -26,31 +26,25 @@ const PAGE: usize = 32 << 10;
 impl Ring {
     /// Answers a request of another node, or of this one.
     pub(super) async fn answer(&self, call: RingCall) -> RingAnswer {
-        let failed = |error: StateError| RingAnswer::Failed(error.0);
-        match call {
-            RingCall::Ping => RingAnswer::Pong,
-            RingCall::Read { epoch, key, attempt, votes } => {
-                self.read_copy(epoch, &key, attempt, votes).await.unwrap_or_else(failed)
-            }
-            RingCall::Figures => self.own_figures(),
+        let answer = match call {
+            RingCall::Ping => Ok(RingAnswer::Pong),
+            RingCall::Read { epoch, key, attempt, votes } => self.read_copy(epoch, &key, attempt, votes).await,
+            RingCall::Figures => Ok(self.own_figures()),
             RingCall::Store { horizon, epoch, key, record, offered } => {
-                self.store_copy(horizon, epoch, &key, &record, offered).await.unwrap_or_else(failed)
+                self.store_copy(horizon, epoch, &key, &record, offered).await
             }
-            RingCall::Page { epoch, slot, after, digest } => {
-                self.page(epoch, slot, after, digest).await.unwrap_or_else(failed)
-            }
-            RingCall::Compare { version, node, digest } => {
-                self.compare(version, node, digest).await.unwrap_or_else(failed)
-            }
-            RingCall::Versions { range, digest } => self.versions(range, digest).await.unwrap_or_else(failed),
+            RingCall::Page { epoch, slot, after, digest } => self.page(epoch, slot, after, digest).await,
+            RingCall::Compare { version, node, digest } => self.compare(version, node, digest).await,
+            RingCall::Versions { range, digest } => self.versions(range, digest).await,
             RingCall::Keys { version, slot_count, slots, prefix, after, limit } => {
-                self.keys(version, slot_count, &slots, (prefix, after, limit)).await.unwrap_or_else(failed)
+                self.keys(version, slot_count, &slots, (prefix, after, limit)).await
             }
-            RingCall::Report { settled } => self.report(settled).await.map_or_else(failed, RingAnswer::Report),
+            RingCall::Report { settled } => self.report(settled).await.map(RingAnswer::Report),
             RingCall::Forward(request, this_try) => {
-                RingAnswer::Done(Box::pin(self.coordinate(request, this_try)).await)
+                Ok(RingAnswer::Done(Box::pin(self.coordinate(request, this_try)).await))
             }
-        }
+        };
+        answer.unwrap_or_else(|error| RingAnswer::Failed(error.0))
     }
 
     /// Waits until this node knows the layout of a request.

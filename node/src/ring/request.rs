@@ -99,8 +99,7 @@ impl Ring {
     /// disturb each other. A read may begin here.
     fn owners(&self, layout: &Layout, request: &RingRequest) -> Vec<Uuid> {
         let Some(slot) = layout.slot(layout.hash(&request.key)) else { return Vec::new() };
-        let ids = slot.readers().iter().filter_map(|node| layout.members.get(node)).map(|member| member.id);
-        let mut owners: Vec<Uuid> = ids.collect();
+        let mut owners: Vec<Uuid> = slot.readers().iter().filter_map(|node| layout.id(*node)).collect();
         // The first owner has probably left the earlier attempt unanswered. Gossip takes seconds to notice.
         if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
             owners.reverse();

@@ -9,9 +9,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::swim::MemberState;
 use muster_cluster::world;
-use muster_ring::layout::NO_DATA;
 use muster_ring::plan::{self, Outlook, Wanted};
-use muster_ring::{Layout, NodeNumber, Record};
+use muster_ring::{Layout, Member, NodeNumber, Record};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, watch};
@@ -150,6 +149,16 @@ impl Ring {
         id == self.me || self.members.borrow().members.get(&id).is_some_and(is_alive)
     }
 
+    /// The id of a member, if gossip sees it alive.
+    pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
+        layout.id(node).filter(|id| self.is_alive(*id))
+    }
+
+    /// Asks any node, including this one. `None`: it did not answer in time.
+    pub(super) async fn ask(&self, id: Uuid, call: RingCall, within: Duration) -> Option<RingAnswer> {
+        if id == self.me { Some(self.answer(call).await) } else { self.calls.call(id, call, within).await.ok() }
+    }
+
     /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
     pub(super) async fn create(&self, deadline: Instant) -> Result<(), RingError> {
         if self.layout.borrow().version > 0 {
@@ -280,7 +289,7 @@ impl Ring {
         let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
         let Some(before) = self.storage.ring_member()? else { return Ok(new) };
         let member = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
-        match member.is_some_and(|member| member.settled != NO_DATA) {
+        match member.is_some_and(Member::may_have_data) {
             true if before.number == me => Ok(before),
             true => Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new }),
             false => {
@@ -329,21 +338,14 @@ impl Ring {
         self.storage.disk().borrow().is_full()
     }
 
-    /// The name of a node of the ring, or its number.
-    pub(crate) fn name(&self, layout: &Layout, node: NodeNumber) -> String {
-        layout.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
-    }
-
     /// The copy of a key at each node that should have one; `None`: the node does not answer.
     pub(crate) async fn copies(&self, layout: &Layout, key: &[u8]) -> Vec<(NodeNumber, Option<Record>)> {
         let Some(slot) = layout.slot(layout.hash(key)) else { return Vec::new() };
         let ask = async |node: NodeNumber| {
-            let id = layout.members.get(&node).map(|member| member.id).filter(|id| self.is_alive(*id))?;
+            let id = self.live_id(layout, node)?;
             let call =
                 RingCall::Read { epoch: slot.epoch, key: Bytes::copy_from_slice(key), attempt: None, votes: false };
-            let answer =
-                if id == self.me { self.answer(call).await } else { self.calls.call(id, call, ANSWER).await.ok()? };
-            let RingAnswer::Copy(mut copy, _) = answer else { return None };
+            let RingAnswer::Copy(mut copy, _) = self.ask(id, call, ANSWER).await? else { return None };
             copy.forget_deletes(layout.horizon);
             Some(copy)
         };

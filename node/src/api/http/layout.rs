@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
 use muster_client::api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
-use muster_ring::layout::NO_DATA;
+use muster_ring::record::milliseconds;
 use muster_ring::{Layout, NodeNumber, Record};
 
 use super::error::ApiError;
@@ -50,7 +50,7 @@ pub(super) async fn forget(
 
 async fn owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
     let layout = app.ring.layout();
-    let name = |node: &NodeNumber| app.ring.name(&layout, *node);
+    let name = |node: &NodeNumber| layout.name(*node);
     let bytes = key.as_str().as_bytes();
     let at = layout.slot_of(layout.hash(bytes));
     let Some(slot) = layout.slots.get(at) else {
@@ -94,7 +94,7 @@ fn overview(app: &AppState) -> Result<Ring, RingError> {
     if layout.version == 0 {
         return Ok(Ring::default());
     }
-    let is_alive = |node| layout.members.get(&node).is_some_and(|member| app.ring.is_alive(member.id));
+    let is_alive = |node| app.ring.live_id(&layout, node).is_some();
     let spares: Vec<Option<usize>> = layout.slots.iter().map(|slot| slot.spare(is_alive)).collect();
     let target = layout.target();
     let will_move = |(slot, target): &(&muster_ring::Slot, &Vec<NodeNumber>)| {
@@ -104,10 +104,10 @@ fn overview(app: &AppState) -> Result<Ring, RingError> {
     let copying = count(layout.slots.iter().flat_map(|slot| slot.newcomers()));
     let wanted = count(target.iter().flatten().copied());
     let of = |counts: &BTreeMap<NodeNumber, usize>, node| counts.get(node).copied().unwrap_or_default();
-    let present = layout.members.iter().filter(|(_, member)| member.left.is_none() || member.settled != NO_DATA);
+    let present = layout.members.iter().filter(|(_, member)| member.is_present());
     let nodes = present.map(|(number, member)| RingNode {
         id: member.id,
-        name: app.ring.name(&layout, *number),
+        name: member.name.clone(),
         zone: member.zone.clone(),
         alive: is_alive(*number),
         slots: of(&owned, number),
@@ -174,11 +174,6 @@ pub(super) fn collect(app: &AppState, into: &mut Text) {
         "Age of the oldest delete that this node keeps, because other nodes may not have received it; 0: none.",
         ring.kept_deletes.map_or(0.0, |kept| kept.oldest_ms as f64 / 1_000.0),
     );
-}
-
-/// The last 16 bits of a timestamp are a counter.
-fn milliseconds(timestamp: u64) -> u64 {
-    timestamp >> 16
 }
 
 fn whole(duration: Duration) -> u64 {
