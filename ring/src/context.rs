@@ -19,7 +19,7 @@ const IMPOSSIBLE: u64 = 1 << 63;
 
 /// A text is no context of this release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a context; send back the text of `Muster-Context` as it came, or `none`")]
+#[error("invalid `Muster-Context`: send the value from an earlier answer unchanged, or `none`")]
 pub struct ContextError;
 
 impl VersionVector {

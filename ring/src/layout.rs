@@ -11,7 +11,7 @@
 //! |---|---|---|---|
 //! | stable | owners | owners | there are better owners |
 //! | fill | owners | owners and next owners | each next owner has copied the slot from a majority of the owners |
-//! | switch | next owners | owners and next owners | too few of the owners are left that would answer at the step before |
+//! | switch | next owners | owners and next owners | the owners that have not seen the switch cannot form a majority |
 //!
 //! Each entry means: a majority of these nodes.
 
@@ -60,7 +60,7 @@ pub struct Layout {
     /// Every node has received the deletes that are older than this timestamp. So no node can have an older value of their
     /// keys, and the tombstones can go.
     pub horizon: u64,
-    /// How many nodes own a slot, if there are as many.
+    /// How many nodes own a slot, unless the cluster has fewer nodes.
     pub copies: usize,
     /// Every node that has ever been a member.
     pub members: BTreeMap<NodeNumber, Member>,

@@ -20,7 +20,7 @@ use crate::record::timestamp;
 /// only.
 const MOVES_PER_NODE: usize = 128;
 
-/// A node splits its slots when it would own fewer than this.
+/// The leader splits all slots when the average node would own fewer than this.
 const LEAST_REPLICAS: usize = 16;
 
 const MINUTE: u64 = timestamp(60_000);
@@ -298,7 +298,7 @@ fn continued(
             slot.newcomers().all(is_filled).then(|| Slot { next: Some(switched), ..slot.clone() })
         }
         Step::Switch => {
-            // The owners that still answer at the step before are no majority any more.
+            // The old owners that have not seen the switch must not be able to form a majority.
             let knows = |node: &&NodeNumber| reports.get(node).is_some_and(|report| report.version >= slot.epoch);
             let needed = slot.owners.len() - majority(slot.owners.len()) + 1;
             let is_done = slot.owners.iter().filter(knows).count() >= needed;

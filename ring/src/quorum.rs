@@ -17,7 +17,7 @@ pub enum Consistency {
     Quorum,
     /// Every owner.
     All,
-    /// So many, or every owner if there are fewer. Below a majority, both sides of a partition may take writes.
+    /// This many, or every owner if there are fewer. Below a majority, both sides of a partition may take writes.
     Count(usize),
 }
 

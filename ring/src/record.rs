@@ -19,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// More values than this are refused. Their clients write without reading.
+/// The most concurrent values of a key. Only clients that write without reading reach this limit.
 pub const MAX_SIBLINGS: usize = 64;
 
-/// 8 MiB: the same for all of them together. Nodes send each other whole records, of 48 MiB at most.
+/// 8 MiB: the limit for their total size. Nodes send each other whole records, of 48 MiB at most.
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
 
 /// The first timestamp of a millisecond. The last 16 bits of a timestamp are a counter.
@@ -41,7 +41,7 @@ pub const fn milliseconds(timestamp: u64) -> u64 {
 pub struct Actor(pub u64);
 
 impl Actor {
-    /// The actor of a node's start.
+    /// An actor of a node. `start` distinguishes it from the node's earlier actors.
     pub const fn new(node: u32, start: u32) -> Self {
         Self((node as u64) << 32 | start as u64)
     }
@@ -207,8 +207,8 @@ impl Record {
         self.versions.iter().all(|version| version.value.is_none())
     }
 
-    /// Whether the owners may have deleted one of its values and forgotten the delete, since the time when the horizon
-    /// was `then`. A node that merged this record would bring the value back.
+    /// Whether one of its values may have been deleted, and the tombstone removed, while the horizon moved from `then`
+    /// to `horizon`. A node that merged this record would bring the value back.
     pub fn may_be_deleted(&self, then: u64, horizon: u64) -> bool {
         let is_old = |version: &Version| version.value.is_some() && version.dot.timestamp < horizon;
         then < horizon && self.versions.iter().any(is_old)

@@ -48,9 +48,9 @@ pub struct RingKeys {
 /// The ring as a node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
-    /// Grows with each change of the layout; 0: nothing was ever written to `/d`.
+    /// Grows with each change of the layout; 0: there is no ring yet.
     pub version: u64,
-    /// How many nodes own each key, if there are as many.
+    /// How many nodes own each key, unless the cluster has fewer nodes.
     pub copies: usize,
     /// The number of slots. Each has the keys of one range of hashes.
     pub slots: usize,

@@ -55,7 +55,7 @@ pub enum Consistency {
     Quorum,
     /// All owners.
     All,
-    /// So many, from 1 to 3. If the cluster has fewer nodes, all of them.
+    /// This many, from 1 to 3. If the cluster has fewer nodes, all of them.
     Count(usize),
 }
 

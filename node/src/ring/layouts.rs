@@ -27,7 +27,7 @@ impl Layouts {
         self.0.lock().back().map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// Has this node use each committed layout once no power failure can take it back. Other nodes rely on that: a node
+    /// Switches to each committed layout once its commit is on the disk. Other nodes rely on that: a node
     /// never answers at an earlier step of a move again, or with an earlier horizon.
     pub(super) async fn follow(self: Arc<Self>, storage: Arc<Storage>, used: watch::Sender<Arc<Layout>>) {
         let mut committed = storage.state().layout();

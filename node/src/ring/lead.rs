@@ -29,7 +29,7 @@ const CHANGE: Duration = Duration::from_secs(5);
 pub(super) async fn run(ring: Arc<Ring>) {
     let mut layout = ring.layout.clone();
     let (mut last, mut asked) = ((0, Wanted::new()), Instant::now());
-    // Whether a node has tombstones. Only then do the nodes promise anything, which takes a sync of the disk.
+    // Whether a node has tombstones. Only then does the leader ask for `settled`, because that costs each node a sync.
     let mut has_tombstones = false;
     let mut silent = BTreeMap::new();
     loop {

@@ -206,7 +206,7 @@ impl Ring {
 
     /// Answers [`RingCall::Versions`].
     pub(super) async fn versions(&self, range: usize, digest: u64) -> Result<RingAnswer, StateError> {
-        // If the caller has another number of ranges, both name other keys, and send a few records in vain.
+        // If the caller has another number of ranges, the two nodes compare different keys and send a few needless records.
         let (store, range) = (self.store().await?, self.layout().range(range));
         let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
         let versions = match store.digest(range)? == digest {

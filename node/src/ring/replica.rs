@@ -89,7 +89,7 @@ impl Ring {
         copy.map_or_else(|error| RingAnswer::Failed(error.0), |(record, recall)| RingAnswer::Copy(record, recall))
     }
 
-    /// Stores a copy. An offered one is refused if it misses anything that this node has. The answer is then that to a read.
+    /// Stores a copy. The node refuses an offer that lacks one of its versions, and answers with its own copy.
     async fn store_copy(
         &self,
         horizon: u64,

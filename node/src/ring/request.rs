@@ -1,4 +1,4 @@
-//! Has an owner carry out a client's request. If an owner is silent or fails, the next one gets the same request.
+//! Passes a client's request to an owner. If an owner is silent or fails, the next one gets the same request.
 
 use std::time::Duration;
 

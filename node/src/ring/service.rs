@@ -193,8 +193,8 @@ impl Ring {
         created.map_err(|error| RingError::NotReady(format!("the ring does not exist yet: {error}")))
     }
 
-    /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A node that is to
-    /// leave first gives its slots to others. A dead one keeps its slots while there is no other node for their third copies.
+    /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A leaving node
+    /// gives its slots to others first. A dead one keeps its slots while there is no other node for their third copies.
     pub(super) fn wanted(&self, dead: &BTreeSet<Uuid>) -> Wanted {
         let (layout, roster) = (self.layout(), self.members.borrow());
         let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| entry.card.knows_ring) {
@@ -246,7 +246,7 @@ impl Ring {
         }
     }
 
-    /// The same if they are open. A task that holds them already must use this, or it could wait for itself.
+    /// The store, if it is open. A task that holds the store must use this, because [`Self::store`] could deadlock.
     pub(super) fn opened(&self) -> Option<Arc<RingStore>> {
         let me = self.layout.borrow().number(self.me)?;
         self.store.read().clone().filter(|store| store.number == me)
@@ -295,7 +295,7 @@ impl Ring {
             false => {
                 let aside = self.storage.set_ring_aside()?;
                 log::warn!(
-                    "the cluster has gone on without this node's data of the ring; it is in {}",
+                    "the cluster has forgotten this node's data of the ring, so the node moved it to {}",
                     aside.display()
                 );
                 Ok(new)

@@ -24,7 +24,7 @@ pub(crate) enum RingCall {
     /// Asks an owner for its copy of a key. With `attempt`, the owner also says whether it recalls that write.
     /// With `votes`, it is also asked to vote for the attempt.
     Read { epoch: u64, key: Bytes, attempt: Option<Attempt>, votes: bool },
-    /// Has an owner merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
+    /// Asks an owner to merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
     ///
     /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
     /// write is new there. Otherwise it answers as it does to [`Self::Read`].

@@ -59,7 +59,7 @@ enum Action {
 /// Forget the data of a node that is gone for good
 ///
 /// The other nodes keep old deletes until every node has received them. This command lets them go on without a node that
-/// will not return. Remove it from the cluster first. After 30 days, the cluster does so by itself.
+/// will not return. Remove the node from the cluster first. Without this command, the cluster forgets it after 30 days.
 ///
 /// If the node returns after all, it sets its data of the ring aside, because others may have deleted it.
 #[derive(Debug, Args)]

@@ -45,7 +45,7 @@ use super::{OpenError, StorageOptions};
 
 /// Tombstones that are removed together.
 const TOGETHER: usize = 1024;
-/// 64 MiB: if so much waits for the disk, further merges are refused.
+/// 64 MiB: if more than this waits for the disk, further merges are refused.
 const MOST_WAITING: usize = 64 << 20;
 
 /// The records. Share it in an [`Arc`].

@@ -11,8 +11,8 @@ use super::{Hashes, RingKey, RingStore, Shared, Waiting};
 use crate::storage::state::StateError;
 
 impl RingStore {
-    /// Records in the order of their hashes, from the first one or after a key. At most `limit` bytes, but at least one
-    /// record if there is one. Also returns whether there are more.
+    /// Records in the order of their hashes, from the first one or after a key. The page ends with the first record
+    /// that takes it beyond `limit` bytes. Also returns whether there are more.
     ///
     /// # Errors
     /// When the disk fails.
