@@ -51,7 +51,8 @@ mod simulated {
 
     #[expect(clippy::print_stdout, reason = "a program for a terminal")]
     pub(super) fn main() -> ExitCode {
-        env_logger::init();
+        // Every power cut makes the nodes log errors.
+        env_logger::init_from_env(env_logger::Env::default().default_filter_or("off"));
         let arguments = Arguments::parse();
         if let Some(folder) = &arguments.record {
             course::record(folder);
