@@ -318,7 +318,7 @@ impl Cluster {
             if let Some((id, layout)) = &mut process.layout
                 && matches!(layout.has_changed(), Ok(true))
             {
-                self.layouts.note(*id, &layout.borrow_and_update());
+                self.layouts.note(*id, &layout.borrow_and_update(), muster_world::now());
             }
             let ended = process.ended.take();
             drop(process);

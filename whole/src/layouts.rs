@@ -6,10 +6,12 @@
 //! | `epochs` | a version names one layout, no node returns to an older one, and a slot takes only the allowed steps |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use muster_e2e::judges::Violation;
 use muster_ring::{Layout, NodeNumber, Slot, Step};
+use muster_world::Millis;
 use uuid::Uuid;
 
 /// All layouts that nodes have used.
@@ -19,15 +21,24 @@ pub struct Layouts {
     /// The last version of each node, also before a restart.
     used: BTreeMap<Uuid, u64>,
     conflicts: Vec<String>,
+    /// Nodes that have lost their disks.
+    lost: BTreeSet<Uuid>,
+    /// The periods in which slots moved, or a lost node still owned some.
+    changes: Vec<Range<Millis>>,
+    /// When the last node received the first layout.
+    created: Millis,
 }
 
 impl Layouts {
     /// Notes that a node begins to use a layout.
-    pub fn note(&mut self, node: Uuid, layout: &Arc<Layout>) {
+    pub fn note(&mut self, node: Uuid, layout: &Arc<Layout>, now: Millis) {
         let version = layout.version;
         // A starting node has no layout, and answers no request.
         if version == 0 {
             return;
+        }
+        if version == 1 && !self.used.contains_key(&node) {
+            self.created = now;
         }
         if let Some(before) = self.used.insert(node, version).filter(|before| *before > version) {
             self.conflicts.push(format!("{node} returns from version {before} to {version}"));
@@ -35,6 +46,31 @@ impl Layouts {
         if self.by_version.entry(version).or_insert_with(|| layout.clone()) != layout {
             self.conflicts.push(format!("{node} uses another layout as version {version}"));
         }
+        self.note_changes(now);
+    }
+
+    /// Notes that a node has lost its disk.
+    pub fn note_loss(&mut self, node: Uuid, now: Millis) {
+        self.lost.insert(node);
+        self.note_changes(now);
+    }
+
+    fn note_changes(&mut self, now: Millis) {
+        let changes = self.latest().is_some_and(|layout| {
+            let lost: Vec<NodeNumber> = self.lost.iter().filter_map(|id| layout.number(*id)).collect();
+            layout.slots.iter().any(|slot| slot.next.is_some() || lost.iter().any(|node| slot.is_held_by(*node)))
+        });
+        match (self.changes.last_mut().filter(|last| last.end == Millis::MAX), changes) {
+            (Some(last), false) => last.end = now,
+            (None, true) => self.changes.push(now..Millis::MAX),
+            (Some(_), true) | (None, false) => {}
+        }
+    }
+
+    /// Whether the ring existed throughout this period, no slot moved, and no owner was lost.
+    pub fn was_steady(&self, period: Range<Millis>) -> bool {
+        let overlaps = |change: &Range<Millis>| change.start <= period.end && period.start <= change.end;
+        self.created < period.start && !self.changes.iter().any(overlaps)
     }
 
     /// The latest layout of any node, once the ring exists.

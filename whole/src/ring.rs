@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::client::{NoAnswer, Nodes};
 use crate::cluster::Cluster;
 use crate::faults::Fault;
+use crate::layouts::Layouts;
 use crate::recorder::Recorder;
 use crate::scene::{Answer, spawn};
 use crate::service::{Request, RingCopy};
@@ -176,9 +177,11 @@ const BEARABLE: [Fault; 11] = [
 ];
 
 /// See [`served`](muster_e2e::judges::served). Requests to the victim of a [bearable](BEARABLE) fault do not count.
-pub fn unserved(record: &record::Record) -> Vec<String> {
+/// A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two groups.
+pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     served::unserved(record, |fault, done| {
         BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)
             && done.asked.is_none_or(|node| fault.on != format!("n{node}"))
+            && layouts.was_steady(done.began / 1_000..done.ended / 1_000)
     })
 }

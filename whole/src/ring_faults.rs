@@ -129,7 +129,8 @@ impl RingFaults {
         self.writes.iter().try_for_each(|write| write.answer.try_wait(cluster).map(drop))?;
         let mut others = copies(cluster)?;
         let begun = Fault::WipedDisk.begin(cluster);
-        if let Some(wiped) = begun.before.identity(begun.on[0]).and_then(|id| others.remove(&id)) {
+        if let Some((id, wiped)) = begun.before.identity(begun.on[0]).and_then(|id| others.remove_entry(&id)) {
+            cluster.layouts.note_loss(id, muster_world::now());
             self.writes.retain(|write| !write.is_in(&wiped) || others.values().any(|copy| write.is_in(copy)));
         }
         Ok(begun)

@@ -99,7 +99,7 @@ pub fn run(plan: &Plan) -> Report {
     violations.extend(run.cluster.layouts.judge());
     run.cluster.sim.note(format!("{:?} {:?}", record.operations, record.ring));
     let (trace, traces) = (run.cluster.sim.trace(), run.cluster.sim.traces().to_vec());
-    let (unserved, situations) = (unserved(&record), run.ring.situations);
+    let (unserved, situations) = (unserved(&record, &run.cluster.layouts), run.ring.situations);
     Report { violations, unserved, situations, trace, traces, log: run.log, length: muster_world::now(), record }
 }
 

@@ -29,7 +29,7 @@ fn layout(version: u64, slots: &[Slot]) -> Arc<Layout> {
 /// The judges that object if a node uses these versions of a slot.
 fn objections(versions: [(u64, Slot); 2]) -> Vec<&'static str> {
     let mut layouts = Layouts::default();
-    versions.into_iter().for_each(|(version, slot)| layouts.note(id(0), &layout(version, &[slot])));
+    versions.into_iter().for_each(|(version, slot)| layouts.note(id(0), &layout(version, &[slot]), 0));
     layouts.judge().iter().map(|violation| violation.judge).collect()
 }
 
