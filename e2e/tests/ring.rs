@@ -69,6 +69,11 @@ async fn every_node_reads_and_writes_every_key() {
     assert_eq!((owners.owners.len(), owners.next.len(), owners.silent.len()), (3, 0, 0));
     let everywhere = cluster.http.put(at(&cluster, 0, "/d/key0"), "x").query("w", "3").ok().await;
     assert_eq!(everywhere.header("muster-copies"), Some("3/3"));
+    let foreign = cluster.http.put(at(&cluster, 0, "/d/key1"), "x");
+    let foreign = foreign.header("muster-context", everywhere.needs("muster-context")).send().await.unwrap();
+    assert!(foreign.status == 400 && foreign.text().contains("the same key"), "{foreign:?}");
+    let repeated = cluster.http.put(at(&cluster, 0, "/d/key0"), "x").query("sent_before", "2s").send().await.unwrap();
+    assert!(repeated.status == 400 && repeated.text().contains("Idempotency-Key"), "{repeated:?}");
     let too_many = cluster.http.get(at(&cluster, 0, "/d/key0")).query("r", "5").send().await.unwrap();
     assert!(too_many.status == 400 && too_many.text().contains("a key has 3 owners"), "{too_many:?}");
 }

@@ -264,7 +264,9 @@ impl Running<'_> {
                 RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
             }
             Failure::Moved => RingError::Moved(self.layout.version),
-            Failure::TooManySiblings(record) => RingError::TooManySiblings { context: record.vector().to_context() },
+            Failure::TooManySiblings(record) => {
+                RingError::TooManySiblings { context: record.vector().to_context(self.key.key()) }
+            }
         };
         if self.operation.may_apply() { RingError::Unknown(error.to_string()) } else { error }
     }

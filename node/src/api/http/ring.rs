@@ -46,14 +46,14 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     query.finish()?;
     refuse_conditions(request)?;
     let key = Bytes::copy_from_slice(key.as_str().as_bytes());
-    let found = app.ring.request(RingRequest { key, change: None, consistency, timeout }).await?;
+    let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
+    let context = found.record.vector().to_context(&key);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
             // Checked before the values are copied, and encoded as longer text.
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             app.outgoing.has_room(values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
-            let context = found.record.vector().to_context();
-            let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context) };
+            let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context.clone()) };
             answer::counted(response, &app.outgoing)?
         }
         [Version { value: Some(value), content_type, .. }, ..] => {
@@ -63,7 +63,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         }
         _ => ApiError::no_such_key().into_response(),
     };
-    describe(app, response.headers_mut(), &found);
+    describe(app, response.headers_mut(), &found, &context);
     Ok(response)
 }
 
@@ -156,17 +156,17 @@ async fn write(
     let name = key.to_string();
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
-    let written = RingWritten { key: name, context: found.record.vector().to_context(), copies: found.copies };
+    let context = found.record.vector().to_context(name.as_bytes());
+    let written = RingWritten { key: name, context, copies: found.copies };
     let mut response = answer::json(StatusCode::OK, &written);
-    describe(app, response.headers_mut(), &found);
+    describe(app, response.headers_mut(), &found, &written.context);
     Ok(response)
 }
 
 /// Says which versions there are, how many owners have them, and which layout this node uses.
-fn describe(app: &AppState, headers: &mut HeaderMap, found: &Found) {
+fn describe(app: &AppState, headers: &mut HeaderMap, found: &Found, context: &str) {
     headers.insert(LAYOUT, HeaderValue::from(app.ring.layout().version));
-    let context = found.record.vector().to_context();
-    headers.insert(CONTEXT, HeaderValue::from_str(&context).unwrap_or(HeaderValue::from_static(NOTHING)));
+    headers.insert(CONTEXT, HeaderValue::from_str(context).unwrap_or(HeaderValue::from_static(NOTHING)));
     if found.record.versions().len() > 1 {
         headers.insert(SIBLINGS, HeaderValue::from(found.record.versions().len()));
     }
@@ -191,13 +191,16 @@ fn write_options(request: &HttpRequest, key: &str) -> Result<WriteOptions, ApiEr
     let seen = match request.headers().get(CONTEXT).map(HeaderValue::to_str) {
         None => None,
         Some(Ok(NOTHING)) => Some(VersionVector::default()),
-        Some(Ok(text)) => {
-            Some(VersionVector::from_context(text).map_err(|error| ApiError::bad_request(error.to_string()))?)
+        Some(text) => {
+            let seen = VersionVector::from_context(text.unwrap_or_default(), key.as_bytes());
+            Some(seen.map_err(|error| ApiError::bad_request(error.to_string()))?)
         }
-        Some(Err(_)) => return Err(ApiError::bad_request(muster_ring::ContextError.to_string())),
     };
     let id = match idempotency::key(request.headers())? {
         Some(text) => xxh3_64(&[key.as_bytes(), &[0], text.as_bytes()].concat()),
+        None if sent_before.is_some() => {
+            return Err(ApiError::bad_request("`sent_before` needs the `Idempotency-Key` of the first attempt"));
+        }
         None => world::random(),
     };
     Ok(WriteOptions { id, sent_before, seen, consistency, timeout })
