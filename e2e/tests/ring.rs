@@ -197,7 +197,7 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
     eventually("the nodes show the repair", LATER, async || {
         let all = repairs(&cluster).await;
         let is_done = all.iter().all(|node| node.hints == 0) && all.iter().map(|node| node.repaired).sum::<u64>() >= 50;
-        (is_done && all.iter().any(|node| node.keys == 50 && node.compared_ms.is_some())).then_some(())
+        (is_done && all.iter().any(|node| node.keys == Some(50) && node.compared_ms.is_some())).then_some(())
     })
     .await;
 }

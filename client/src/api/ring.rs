@@ -116,8 +116,8 @@ pub struct RingNode {
 /// How a node keeps its data equal to that of the other owners.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
-    /// Its keys, deleted ones included. After a start, it first has to count them.
-    pub keys: u64,
+    /// Its keys, deleted ones included. `null`: it has not counted them since its start.
+    pub keys: Option<u64>,
     /// Records that differed from those of another owner, and that it has repaired since its start.
     pub repaired: u64,
     /// Writes that other owners have missed, and that it has yet to send. A key counts once for each owner.

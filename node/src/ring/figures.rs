@@ -100,10 +100,9 @@ impl Ring {
             "Records of the ring that differed between this node and another owner, and were merged.",
             self.figures.exchanged.load(Ordering::Relaxed),
         );
-        into.gauge(
-            "muster_ring_records",
-            "Keys of the ring on this node, deleted ones included. After a start, it first has to count them.",
-            self.records(),
-        );
+        if let Some(records) = self.records() {
+            let help = "Keys of the ring on this node, deleted ones included. Absent until the node has counted them.";
+            into.gauge("muster_ring_records", help, records);
+        }
     }
 }

@@ -313,9 +313,9 @@ impl Ring {
         self.store.read().is_some() || self.storage.ring_member().is_ok_and(|member| member.is_some())
     }
 
-    /// The number of records on this node, as far as it has counted them.
-    pub(super) fn records(&self) -> u64 {
-        self.store.read().as_ref().map_or(0, |store| store.records())
+    /// The number of records on this node; `None`: it has not counted them since its start.
+    pub(super) fn records(&self) -> Option<u64> {
+        if self.has_store() { self.store.read().as_ref()?.records() } else { Some(0) }
     }
 
     /// Makes sure that no crash brings back the records that this node has handed off.

@@ -111,7 +111,7 @@ pub(crate) enum RingAnswer {
     Report(Report),
     Done(Result<Found, RingError>),
     Figures {
-        keys: u64,
+        keys: Option<u64>,
         repaired: u64,
         hints: u64,
         compared_ms: Option<u64>,

@@ -275,7 +275,8 @@ fn repair(node: &RingNode) -> [String; 4] {
     let Some(repair) = node.repair else { return ["-"; 4].map(str::to_owned) };
     let compared = repair.compared_ms.map(|age| format!("{} ago", output::ago(Duration::from_millis(age))));
     let compared = compared.unwrap_or_else(|| "not yet".to_owned());
-    [repair.keys.to_string(), repair.repaired.to_string(), repair.hints.to_string(), compared]
+    let keys = repair.keys.map_or_else(|| "counting".to_owned(), |keys| keys.to_string());
+    [keys, repair.repaired.to_string(), repair.hints.to_string(), compared]
 }
 
 fn state(is_alive: bool) -> &'static str {

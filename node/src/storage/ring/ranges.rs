@@ -91,9 +91,9 @@ impl RingStore {
         Ok(digest)
     }
 
-    /// The number of records in all ranges whose digests are known.
-    pub fn records(&self) -> u64 {
-        self.shared.waiting.lock().digests.iter().flatten().map(|(_, records)| records).sum()
+    /// The number of records; `None` until the digests of all ranges are known.
+    pub fn records(&self) -> Option<u64> {
+        self.shared.waiting.lock().digests.iter().map(|range| range.map(|(_, records)| records)).sum()
     }
 
     /// The keys in a range, each with the digest of its record.

@@ -105,7 +105,7 @@ async fn merged_records_survive_a_restart() {
     }
     store.merge(keys[7].clone(), &record(2, "blue")).unwrap().await.unwrap();
     assert_eq!(store.get(&keys[7]).unwrap().versions().len(), 2);
-    assert_eq!(store.records(), 100);
+    assert_eq!(store.records(), Some(100));
     store.close().await;
     let store = open(dir.path());
     assert_eq!(store.get(&keys[7]).unwrap().versions().len(), 2);
@@ -126,7 +126,7 @@ async fn merged_records_survive_a_restart() {
     let kept = (digests(&store), store.records());
     store.shared.waiting.lock().digests.fill(None);
     assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
-    assert_eq!(store.records(), 51);
+    assert_eq!(store.records(), Some(51));
     assert_eq!(store.page((0, None), None, usize::MAX).unwrap().0.len(), 51, "one has changed meanwhile");
     store.keep_removals().await.unwrap();
     store.close().await;
