@@ -15,7 +15,7 @@ use crate::peers::rpc::RpcError;
 /// The pause before a request tries the owners again.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an owner has for a request before another one is asked: a quarter of the time-out, but at least this.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_millis(500);
 
 impl Ring {
     /// Reads or writes a key. The first request of a cluster creates the ring.
