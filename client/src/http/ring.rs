@@ -185,7 +185,8 @@ impl RingClient {
 
     /// Names the owners of a key.
     pub async fn owners(&self, key: impl Into<String>) -> Result<KeyOwners, Error> {
-        self.client.look(&Target::new("/cluster/ring").query("key", key.into()).into_string()).await
+        let key = Key::new(key).map_err(|error| Error::Invalid(error.to_string()))?;
+        self.client.look(&Target::new("/cluster/ring").query("key", key.to_string()).into_string()).await
     }
 }
 

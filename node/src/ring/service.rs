@@ -190,7 +190,11 @@ impl Ring {
         };
         let left = deadline.saturating_duration_since(Instant::now());
         let created = self.keyspace.change_layout(change, left).await;
-        created.map_err(|error| RingError::NotReady(format!("the ring does not exist yet: {error}")))
+        // The error is about the write of the layout. A client would take it for the outcome of its own request.
+        created.map_err(|_| {
+            let why = if self.is_full() { self.view.why_disk_full() } else { self.view.why_unanswered() };
+            RingError::NotReady(format!("the ring does not exist yet, and only a leader can create it: {why}"))
+        })
     }
 
     /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A leaving node

@@ -35,7 +35,7 @@ use crate::survey::{self, survey};
   muster ring list cart/
   muster ring owners cart/7
 
-A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is away, the others keep
+A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is away, the others keep \
 old deletes. If it will never return: muster remove NODE, and then muster ring forget NODE")]
 pub(crate) struct Ring {
     #[command(subcommand)]
@@ -70,6 +70,7 @@ enum Action {
 If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
   muster remove n3; muster remove n4
   muster ring forget --force n3; muster ring forget --force n4
+These commands need a leader. If the lost nodes were a majority of the voters, see docs/recovery.md.
 
 The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node owns slots.")]
 struct Forget {

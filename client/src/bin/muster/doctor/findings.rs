@@ -447,12 +447,12 @@ impl Report {
                 ring.unavailable, ring.slots
             );
             let advice = format!(
-                "Bring back {back}. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
+                "Start {back} again. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
             );
             self.add(Level::Critical, what, advice);
         } else if ring.failures_tolerated == 0 && is_one_away {
             let what = format!("some keys of the ring would be unavailable after one more failure, because {away}");
-            let advice = format!("Bring back {back}. Or use `muster remove`, and other nodes copy the data.");
+            let advice = format!("Start {back} again. Or use `muster remove`, and other nodes copy the data.");
             self.add(Level::Warning, what, advice);
         }
         match output::count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
