@@ -120,7 +120,7 @@ pub(crate) async fn figures(node: &Node, http: &Http) -> Option<Figures> {
         page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
     };
     let sent = value("muster_peer_bytes_sent_total")? + value("muster_gossip_bytes_sent_total")?;
-    Some(Figures { at: Instant::now(), sent, records: value("muster_ring_records")? })
+    Some(Figures { at: Instant::now(), sent, records: value("muster_ring_records").unwrap_or_default() })
 }
 
 /// The ring as the first node knows it.
