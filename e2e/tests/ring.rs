@@ -297,7 +297,8 @@ async fn a_repeated_write_avoids_the_first_owner() {
     let last = cluster.nodes.iter().find(|node| node.name() == owners[2]).unwrap();
     let forwarded = async || last.metric::<u64>(&cluster.http, "muster_ring_forwarded_requests_total").await.unwrap();
     let before = forwarded().await;
-    cluster.http.put(last.url("/d/key?sent_before=1ms&timeout=30s"), "new").ok().await;
+    let repeated = cluster.http.put(last.url("/d/key?sent_before=1ms&timeout=30s"), "new");
+    repeated.header("idempotency-key", "one").ok().await;
     assert_eq!(forwarded().await, before);
 }
 
