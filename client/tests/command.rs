@@ -58,6 +58,7 @@ async fn help_is_as_reviewed() {
         "ring del",
         "ring list",
         "ring owners",
+        "ring forget",
         "config",
         "keys",
         "registry",

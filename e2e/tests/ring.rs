@@ -351,8 +351,8 @@ async fn a_node_leaves_after_its_data_has_moved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_delete_is_forgotten_once_every_node_knows_it() {
     let mut cluster = Cluster::start(3).await;
+    let unwritten = get(&cluster, 0, "key").await.header("muster-context").unwrap().to_owned();
     put(&cluster, 0, "key", "old").await;
-    let unwritten = get(&cluster, 0, "other").await.header("muster-context").unwrap().to_owned();
     cluster.nodes[2].kill();
     cluster.http.delete(at(&cluster, 0, "/d/key")).ok().await;
     let horizon = async || ring(&cluster).await.horizon_ms;
