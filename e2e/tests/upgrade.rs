@@ -176,23 +176,16 @@ async fn a_rolling_upgrade_fails_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_previous_release_refuses_an_upgraded_data_dir_and_leaves_it_alone() {
+async fn a_node_can_go_back_before_the_ring_exists() {
     if skipped() {
         return;
     }
-    let new = binaries::program("muster-node");
     let mut cluster = old_cluster().await;
     let node = (cluster.settled().await + 1) % 3;
-    let mut histories = replaced(&mut cluster, node, new.clone(), "up").await.to_vec();
-    let process = &mut cluster.nodes[node].process;
-    assert_eq!(process.terminate(STOP).await.code(), Some(0));
-    process.run_as(old("muster-node"));
-    process.spawn();
-    let status = eventually("the previous release refuses to start", SOON, async || process.exited()).await;
-    assert!(!status.success() && process.has_logged("newer release"), "{}", process.run_log());
-    process.run_as(new.clone());
-    cluster.nodes[node].start().await;
-    histories.extend(replaced(&mut cluster, (node + 1) % 3, new, "next").await);
+    let mut histories = replaced(&mut cluster, node, binaries::program("muster-node"), "up").await.to_vec();
+    leads(&mut cluster, node).await;
+    serves(&cluster, "new").await;
+    histories.extend(replaced(&mut cluster, node, old("muster-node"), "back").await);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
