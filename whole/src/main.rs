@@ -74,7 +74,6 @@ mod simulated {
                 report.situations,
                 report.violations.len()
             );
-            report.unserved.iter().for_each(|line| println!("  not served: {line}"));
             report.violations.iter().take(10).for_each(|violation| println!("  {violation}"));
             let different = arguments.twice.then(|| run(&plan)).filter(|again| again.trace != report.trace);
             if let Some(again) = &different {

@@ -65,8 +65,6 @@ pub struct Report {
     pub record: Record,
     /// The violations that the judges found.
     pub violations: Vec<Violation>,
-    /// Requests to the ring that should have succeeded. This is no violation yet.
-    pub unserved: Vec<String>,
     /// The faults of the ring that have occurred.
     pub situations: BTreeSet<Situation>,
     /// A hash of all packets and answers. It is the same for identical runs.
@@ -97,10 +95,12 @@ pub fn run(plan: &Plan) -> Report {
     }
     violations.extend(judged);
     violations.extend(run.cluster.layouts.judge());
+    violations
+        .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { judge: "served", what }));
     run.cluster.sim.note(format!("{:?} {:?}", record.operations, record.ring));
     let (trace, traces) = (run.cluster.sim.trace(), run.cluster.sim.traces().to_vec());
-    let (unserved, situations) = (unserved(&record, &run.cluster.layouts), run.ring.situations);
-    Report { violations, unserved, situations, trace, traces, log: run.log, length: muster_world::now(), record }
+    let situations = run.ring.situations;
+    Report { violations, situations, trace, traces, log: run.log, length: muster_world::now(), record }
 }
 
 struct Run {
