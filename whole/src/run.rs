@@ -56,6 +56,8 @@ pub enum Control {
     DisksDoNotSync,
     /// An operator recovers the cluster from an isolated node, although the others still run.
     WrongRecovery,
+    /// The record calls each partition a fault of one node, so the requests that it fails have no excuse.
+    HalvesAreBearable,
 }
 
 /// The result of a run.
@@ -86,7 +88,13 @@ pub fn run(plan: &Plan) -> Report {
         run.list_remaining_data();
         vec![Violation { judge: "run", what }]
     });
-    let record = run.cluster.recorder.with(std::mem::take);
+    let mut record = run.cluster.recorder.with(std::mem::take);
+    if plan.control == Some(Control::HalvesAreBearable) {
+        record
+            .injections
+            .iter_mut()
+            .for_each(|injection| injection.fault = injection.fault.replace("Halves", "CutOff"));
+    }
     // A failed run is judged as well, because the failure may hide a lost write.
     let mut judged = judges::judge(&record);
     if !violations.is_empty() && record.copies.is_empty() {
@@ -148,7 +156,7 @@ impl Run {
         for number in 0..count {
             let control = match plan.control {
                 Some(Control::Client(control)) => Some(control),
-                Some(Control::DisksDoNotSync | Control::WrongRecovery) | None => None,
+                Some(Control::DisksDoNotSync | Control::WrongRecovery | Control::HalvesAreBearable) | None => None,
             };
             let worker = Worker { control, ..self.worker(number) };
             self.cluster

@@ -67,3 +67,15 @@ fn an_uneven_ring_is_not_at_rest() {
         assert!(!rests(slot.clone()), "{slot:?}");
     }
 }
+
+/// `served` excuses every request outside a steady period, so these periods must not shrink unnoticed.
+#[test]
+fn the_ring_is_steady_between_moves_and_losses() {
+    let mut layouts = Layouts::default();
+    layouts.note(id(0), &layout(1, &[stable(1, &[0, 1])]), 10);
+    layouts.note_loss(id(1), 30);
+    layouts.note(id(0), &layout(2, &[moving(2, Fill, &[0, 2])]), 50);
+    layouts.note(id(0), &layout(3, &[stable(3, &[0, 2])]), 70);
+    let steady = [5..15, 15..25, 25..35, 35..45, 55..65, 75..85].map(|period| layouts.was_steady(period));
+    assert_eq!(steady, [false, true, false, false, false, true]);
+}

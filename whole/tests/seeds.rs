@@ -123,6 +123,11 @@ fn disks_that_do_not_sync_are_detected() {
 }
 
 #[test]
+fn unserved_requests_are_detected() {
+    detects(&[Fault::Halves], Control::HalvesAreBearable, &["served"]);
+}
+
+#[test]
 fn a_lost_write_to_one_owner_is_detected() {
     detects(&[Fault::PowerOffAll, Fault::CutOff], Control::DisksDoNotSync, &["kept by one"]);
 }
