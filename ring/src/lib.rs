@@ -14,7 +14,8 @@
 //!
 //! - All owners that acknowledge a write do so in the same epoch of the slot. So each acknowledged write has a majority
 //!   at one step of a move.
-//! - A new owner serves a slot only after it has copied the slot from a majority of the old owners.
+//! - A new owner serves a slot only after it has copied the slot from a majority of the old owners. Only an operator
+//!   can remove lost owners without a move ([`plan::forget`]).
 //! - Only an owner gives a write its [`Dot`], and it handles one write of a key at a time.
 //! - Quorum reads and writes of a key are linearizable. Concurrent writes are kept until a later write replaces them.
 

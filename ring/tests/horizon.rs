@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 const OWNERS: usize = 3;
-const MINUTE: u64 = 60_000 << 16;
+const MINUTE: u64 = muster_ring::record::timestamp(60_000);
 
 /// A rule that a control breaks.
 #[derive(Debug, Clone, Copy, PartialEq)]

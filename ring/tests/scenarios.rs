@@ -31,7 +31,7 @@ use muster_ring::{
 };
 use uuid::Uuid;
 
-const MINUTE: u64 = 60_000 << 16;
+const MINUTE: u64 = muster_ring::record::timestamp(60_000);
 
 #[derive(Default)]
 struct Run {

@@ -41,7 +41,7 @@ use std::time::Duration;
 use muster_cluster::world;
 use muster_ring::record::timestamp;
 
-/// The owners of a key, unless the cluster has fewer nodes nodes.
+/// The owners of a key, unless the cluster has fewer nodes.
 pub(crate) const COPIES: usize = 3;
 
 /// How long another node may take to answer one request. The other owners are asked at the same time.
