@@ -36,7 +36,7 @@ impl Guard {
     pub(crate) fn refusal(&self, method: &Method, headers: &HeaderMap) -> Option<HttpResponse> {
         let message = self.objection(method, headers)?;
         let outcome = (!is_read(method)).then_some(Outcome::NotApplied);
-        let error = ErrorDetail { code: ErrorCode::Forbidden, message, outcome };
+        let error = ErrorDetail::new(ErrorCode::Forbidden, message, outcome);
         Some(HttpResponse::Forbidden().json(ErrorBody { error }))
     }
 

@@ -6,6 +6,7 @@
 //! actix answers a request that it cannot parse with a bare 400, 408 or 431, without a body. No route sees such a
 //! request.
 
+mod endless;
 mod files;
 mod guard;
 mod io_cause;
@@ -17,7 +18,6 @@ use std::future::poll_fn;
 use std::io;
 use std::net::TcpListener;
 use std::num::NonZero;
-use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -33,6 +33,7 @@ use actix_web::web::ServiceConfig;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
+pub use endless::{TooManyStreams, endless};
 pub use files::can_open;
 use guard::Guard;
 pub use io_cause::IoCause;
@@ -136,6 +137,7 @@ where
                     async move { stopping.notified().await }
                 })
                 .finish(map_config(app, |()| AppConfig::default()));
+            endless::make_room(limits.connections_per_worker);
             let watch = Rc::new(Watch::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
@@ -158,15 +160,29 @@ where
     let from = stream.peer_addr().ok();
     let progress = &watched.progress;
     let stream = WatchedStream::new(stream, Rc::clone(progress));
-    let mut dispatcher = pin!(http.call((stream, Protocol::Http1, from)));
+    // On the heap, so that its memory is free once an endless body has begun.
+    let mut dispatcher = Box::pin(http.call((stream, Protocol::Http1, from)));
+    let mut endless = None;
     poll_fn(|cx| {
         if progress.is_given_up() {
             return Poll::Ready(Ok(()));
         }
         progress.waits(cx);
-        dispatcher.as_mut().poll(cx)
+        let polled = dispatcher.as_mut().poll(cx);
+        endless = endless.take().or_else(endless::begun);
+        // Unless it is stuck, actix has sent the head.
+        if polled.is_pending() && endless.is_some() && !progress.is_stuck() {
+            progress.begin_endless();
+            return Poll::Ready(Ok(()));
+        }
+        polled
     })
-    .await
+    .await?;
+    drop(dispatcher);
+    match (progress.take_stream(), endless) {
+        (Some(stream), Some(pieces)) => Ok(Box::pin(endless::send(stream, pieces)).await?),
+        _ => Ok(()),
+    }
 }
 
 /// The input of actix's HTTP service.

@@ -51,35 +51,48 @@ impl Outgoing {
     /// # Errors
     /// When it does not fit the budget now.
     pub fn body(&self, bytes: Bytes) -> Result<BoxBody, TooMuchUnread> {
+        Ok(if bytes.len() <= LONG { BoxBody::new(bytes) } else { BoxBody::new(Long { left: self.counted(bytes)? }) })
+    }
+
+    /// The same bytes. If they are long, they count until their last part is dropped.
+    ///
+    /// # Errors
+    /// When they do not fit the budget now.
+    pub fn counted(&self, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
         if bytes.len() <= LONG {
-            return Ok(BoxBody::new(bytes));
+            return Ok(bytes);
         }
         // Added before the check, so that two answers cannot both take the last of the budget.
         let before = self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        let share = Share { of: Arc::clone(&self.bytes), bytes: bytes.len() };
-        if before.saturating_add(bytes.len()) > self.budget {
+        let share = Share { of: Arc::clone(&self.bytes), bytes };
+        if before.saturating_add(share.bytes.len()) > self.budget {
             return Err(TooMuchUnread);
         }
-        Ok(BoxBody::new(Long { left: bytes, _share: share }))
+        Ok(Bytes::from_owner(share))
     }
 }
 
 #[derive(Debug)]
 struct Share {
     of: Arc<AtomicUsize>,
-    bytes: usize,
+    bytes: Bytes,
+}
+
+impl AsRef<[u8]> for Share {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.of.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.of.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
 #[derive(Debug)]
 struct Long {
     left: Bytes,
-    _share: Share,
 }
 
 impl MessageBody for Long {
@@ -112,9 +125,11 @@ mod tests {
             assert!(piece.len() <= LONG);
             got.extend_from_slice(&piece);
             assert_eq!(outgoing.bytes(), bytes.len());
+            if got.len() < bytes.len() {
+                assert!(outgoing.body(bytes.clone()).is_err() && outgoing.has_room(bytes.len()).is_err());
+            }
         }
         assert_eq!(got, bytes);
-        assert!(outgoing.body(bytes.clone()).is_err() && outgoing.has_room(bytes.len()).is_err());
         outgoing.body(bytes.slice(..LONG)).unwrap();
         drop(body);
         assert_eq!(outgoing.bytes(), 0);

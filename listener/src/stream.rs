@@ -13,21 +13,25 @@ use crate::watch::Progress;
 /// The stream that actix reads and writes.
 #[derive(Debug)]
 pub(crate) struct WatchedStream {
-    stream: TcpStream,
+    /// `None` only while it is dropped.
+    stream: Option<TcpStream>,
     progress: Rc<Progress>,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: TcpStream, progress: Rc<Progress>) -> Self {
-        Self { stream, progress }
+        Self { stream: Some(stream), progress }
+    }
+
+    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
 
 impl Drop for WatchedStream {
     fn drop(&mut self) {
-        if self.progress.is_given_up() && self.progress.is_stuck() {
-            // Otherwise the kernel would keep the unread answer for many minutes.
-            let _ = self.stream.set_zero_linger();
+        if let Some(stream) = self.stream.take() {
+            self.progress.release(stream);
         }
     }
 }
@@ -35,7 +39,7 @@ impl Drop for WatchedStream {
 impl AsyncRead for WatchedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, into);
+        let read = self.stream()?.poll_read(cx, into);
         self.progress.read(into.filled().len() - before);
         read
     }
@@ -43,7 +47,7 @@ impl AsyncRead for WatchedStream {
 
 impl AsyncWrite for WatchedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        let written = self.stream()?.poll_write(cx, bytes);
         match written {
             Poll::Ready(Ok(1..)) => self.progress.wrote(),
             Poll::Ready(Ok(0) | Err(_)) => {}
@@ -53,10 +57,10 @@ impl AsyncWrite for WatchedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        self.stream()?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        self.stream()?.poll_shutdown(cx)
     }
 }

@@ -25,6 +25,8 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use tokio::net::TcpStream;
+
 use crate::Limits;
 
 /// How often the connections are checked, and how exact their limits are.
@@ -39,6 +41,8 @@ enum Phase {
     Asking,
     /// The client, which has to read.
     Stuck,
+    /// The next piece of an [endless](crate::endless) body, which has limits of its own.
+    Endless,
 }
 
 /// How one connection gets on. Reads and writes are noted here without reading a clock.
@@ -52,6 +56,8 @@ pub(crate) struct Progress {
     most_unanswered: u64,
     given_up: Cell<bool>,
     waker: RefCell<Option<Waker>>,
+    /// The socket of an endless body, after actix has dropped it.
+    stream: RefCell<Option<TcpStream>>,
 }
 
 impl Progress {
@@ -84,6 +90,26 @@ impl Progress {
     /// Whether the client does not read.
     pub(crate) fn is_stuck(&self) -> bool {
         self.phase.get() == Phase::Stuck
+    }
+
+    /// The head of an endless body was sent.
+    pub(crate) fn begin_endless(&self) {
+        self.enter(Phase::Endless);
+    }
+
+    /// actix has dropped the socket. It is closed, unless an endless body needs it.
+    pub(crate) fn release(&self, stream: TcpStream) {
+        if self.phase.get() == Phase::Endless {
+            self.stream.replace(Some(stream));
+        } else if self.is_given_up() && self.is_stuck() {
+            // Otherwise the kernel would keep the unread answer for many minutes.
+            let _ = stream.set_zero_linger();
+        }
+    }
+
+    /// The socket of an endless body.
+    pub(crate) fn take_stream(&self) -> Option<TcpStream> {
+        self.stream.take()
     }
 
     /// Remembers the task to wake when the connection is given up.
@@ -152,6 +178,7 @@ impl Watch {
             most_unanswered: self.most_unanswered,
             given_up: Cell::new(false),
             waker: RefCell::new(None),
+            stream: RefCell::new(None),
         });
         self.connections.borrow_mut().insert(number, Rc::clone(&progress));
         Watched { watch: Rc::clone(self), number, progress }
@@ -175,6 +202,7 @@ impl Watch {
                 Phase::Resting => self.resting,
                 Phase::Asking => self.asking,
                 Phase::Stuck => self.stuck,
+                Phase::Endless => u32::MAX,
             };
             // The first tick may come at once.
             if ticks > limit {

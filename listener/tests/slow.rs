@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use actix_web::web::{self, Bytes};
 use actix_web::{HttpResponse, rt};
+use futures_util::{StreamExt, stream};
 use muster_listener::Limits;
 
 const GOOD: &str = "GET /short HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -14,6 +15,12 @@ const GOOD: &str = "GET /short HTTP/1.1\r\nHost: localhost\r\n\r\n";
 const LONG: usize = 32 << 20;
 /// The limits below are a second or two.
 const FOR_EVER: Duration = Duration::from_secs(20);
+
+async fn endless() -> HttpResponse {
+    let pieces = stream::iter([Bytes::from("first")]).chain(stream::pending()).boxed_local();
+    muster_listener::endless(HttpResponse::Ok(), pieces)
+        .unwrap_or_else(|_| HttpResponse::ServiceUnavailable().body("first"))
+}
 
 fn served(connections_per_worker: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -36,6 +43,7 @@ fn served(connections_per_worker: usize) -> SocketAddr {
                 routes
                     .route("/short", web::get().to(|| async { HttpResponse::Ok().body("short") }))
                     .route("/long", web::get().to(|| async { HttpResponse::Ok().body(vec![b'x'; LONG]) }))
+                    .route("/endless", web::get().to(endless))
                     .route("/put", web::put().to(|_: Bytes| async { HttpResponse::Ok().finish() }))
                     .route("/refuse", web::put().to(HttpResponse::PayloadTooLarge));
             })
@@ -158,4 +166,29 @@ fn silent_connections_do_not_keep_others_out() {
     // The newest of them are still served.
     let mut newest = silent.pop().unwrap();
     asks(&mut newest);
+}
+
+#[test]
+fn endless_responses_leave_room_for_requests_and_end_with_their_clients() {
+    let at = served(8);
+    let open = || {
+        let (mut stream, mut answer) = (connect(at), Vec::new());
+        stream.write_all(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        while !answer.ends_with(b"\r\n\r\nfirst") {
+            let mut byte = [0];
+            stream.read_exact(&mut byte).unwrap();
+            answer.extend(byte);
+        }
+        answer.starts_with(b"HTTP/1.1 200").then_some(stream)
+    };
+    let mut streams: Vec<TcpStream> = std::iter::from_fn(open).take(8).collect();
+    assert_eq!(streams.len(), 6);
+    asks(&mut connect(at));
+    // The server has nothing to write, so it must notice by itself that the client is gone.
+    streams.pop();
+    let since = Instant::now();
+    while open().is_none() {
+        assert!(since.elapsed() < FOR_EVER, "the place is still taken");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
