@@ -77,12 +77,12 @@ fn late_write_back() -> Vec<String> {
     client(cluster, Consistency::All).begin(cluster, reader, "other", None).wait(cluster);
     assert!(stored(cluster, behind).is_empty());
 
-    set_delay(cluster, reader, behind, 10);
+    set_delay(cluster, reader, behind, 20);
     let read = begin(cluster, reader, "key", None);
     // The reader has asked for the copy, and has no answer yet.
-    run_for(cluster, 5);
+    run_for(cluster, 15);
     set_delay(cluster, reader, behind, LATE);
-    run_for(cluster, 20);
+    run_for(cluster, 30);
     set_delay(cluster, reader, behind, 1);
     let arrived = muster_world::now() + LATE;
     read.wait(cluster);
