@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use muster_client::Client;
 use muster_client::api::ErrorCode;
 use muster_client::api::cluster::{MemberState, Status};
@@ -359,9 +357,9 @@ impl Cluster {
             }
             let page: Page = call.ok().await.json();
             for item in page.items {
-                let value = STANDARD.decode(item.value.expect("the request asked for values")).expect("base64");
-                assert!(item.key.starts_with(prefix), "{} is not under {prefix}", item.key);
-                assert!(all.insert(item.key.clone(), value).is_none(), "{} was listed twice", item.key);
+                let (key, value) = (item.key.to_string(), item.value.expect("the request asked for values").0.to_vec());
+                assert!(key.starts_with(prefix), "{key} is not under {prefix}");
+                assert!(all.insert(key, value).is_none(), "{} was listed twice", item.key);
             }
             match page.next {
                 Some(next) => after = Some(next),

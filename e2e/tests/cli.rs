@@ -85,7 +85,10 @@ async fn the_cluster() {
     assert_eq!(all.as_array().unwrap().len(), 3);
 
     let config = at(&cluster, 0, &["config", "-o", "json"]).await.exits(0).json();
-    assert_eq!(config, serde_json::json!({"voters": 5, "replace_after": "5m"}));
+    assert_eq!(
+        config,
+        serde_json::json!({"voters": 5, "replace_after": "5m", "history_keep": "1h", "history_size": "1GiB"})
+    );
     at(&cluster, 1, &["config", "replace-after", "7m"]).await.exits(0);
     eventually("all nodes have the new configuration", SOON, async || {
         let config = at(&cluster, 2, &["config", "-o", "json"]).await.exits(0).json();

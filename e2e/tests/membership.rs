@@ -330,7 +330,10 @@ async fn the_configuration_is_replicated() {
     let config = async |node: usize| -> Config {
         cluster.http.get(cluster.nodes[node].url("/cluster/config")).ok().await.json()
     };
-    assert_eq!(config(1).await, Config { voters: 3, replace_after: "1m".to_owned() });
+    assert_eq!(
+        config(1).await,
+        Config { voters: 3, replace_after: "1m".to_owned(), history_keep: "1h".into(), history_size: "1GiB".into() }
+    );
     let put = |node: usize, name: &str, value: &str| {
         let body = json!({"value": value}).to_string();
         let call = cluster.http.put(cluster.nodes[node].url(&format!("/cluster/config/{name}")), body);

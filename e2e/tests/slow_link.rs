@@ -143,6 +143,9 @@ async fn a_snapshot_gets_through_a_slow_link() {
         value.push('x');
         cluster.http.put(cluster.nodes[leader].url("/kv/long"), value.clone()).ok().await;
     }
+    // The snapshot would have the earlier values too.
+    let last = cluster.http.put(cluster.nodes[leader].url("/kv/short"), "").ok().await.revision();
+    cluster.client().compact(last).await.unwrap();
     let Some(()) = needs("tc", net.narrow(away, 256, 200)) else { return };
     let began = Instant::now();
     cluster.nodes[away].spawn();

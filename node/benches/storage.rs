@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use muster_node::kv::{Condition, Operation, PageQuery, Write};
+use muster_node::kv::{ClusterOperation, Keys, Operation, PageQuery, Put, Write};
 use muster_node::storage::state::{Change, Entry, State};
 use muster_node::storage::{Position, Storage, StorageOptions};
 
@@ -64,9 +64,10 @@ fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> Entry {
             .flat_map(|at| (key ^ at ^ index).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes())
             .collect::<Vec<_>>();
         let key = format!("bench/{key:012}");
-        Write::from(Operation::Put { key, value: value.into(), content_type: None, condition: Condition::Always })
+        Write::from(Operation::from(Put::new(key, value)))
     };
-    let change = Change::Writes { stamp_ms: index, writes: keys.map(put).collect() };
+    let begin = (index == 0).then(|| ClusterOperation::BeginHistory.into());
+    let change = Change::Writes { stamp_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
     Entry { position: Position { term: 1, index }, change }
 }
 
@@ -119,7 +120,7 @@ fn reads(state: &Arc<State>) {
                     while started.elapsed() < Duration::from_secs(2) {
                         for _ in 0..100 {
                             let key = (reads * 7919 + reader) % KEYS;
-                            assert!(state.get(&format!("bench/{key:012}")).unwrap().0.is_some());
+                            assert!(state.get(format!("bench/{key:012}").as_bytes()).unwrap().0.is_some());
                             reads += 1;
                         }
                     }
@@ -135,10 +136,10 @@ fn reads(state: &Arc<State>) {
         }
         stop.store(false, Ordering::Relaxed);
     }
-    let query = PageQuery { prefix: "bench/".into(), start_after: None, limit: 100, keys_only: false };
+    let query = PageQuery { limit: 100, ..Keys::Prefix("bench/".into()).into() };
     let started = Instant::now();
     for _ in 0..1000 {
-        assert_eq!(state.page(&query).unwrap().0.items.len(), 100);
+        assert_eq!(state.reader().unwrap().page(&query).unwrap().items.len(), 100);
     }
     println!("pages of 100: {:>8.0}/s", 1000.0 / started.elapsed().as_secs_f64());
 }

@@ -149,7 +149,7 @@ impl Parts {
         let members = gossip.members.clone();
         let replication =
             Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;
-        let keyspace = Arc::new(Keyspace::new(&replication, storage.state().clone()));
+        let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(
             replication.view.clone(),
             keyspace.clone(),
@@ -236,8 +236,7 @@ mod tests {
     use super::*;
     use crate::api::http::{AppState, server};
     use crate::flags;
-    use crate::kv::Freshness;
-    use crate::kv::service::ReadError;
+    use crate::kv::{Freshness, ReadError};
     use crate::members::gossip;
 
     /// Far longer than any test takes, so that only a hang runs into it.
@@ -258,7 +257,7 @@ mod tests {
     async fn a_node_without_data_does_not_say_that_a_key_is_absent() {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
-        let get = || parts.keyspace.get("k", Freshness::default(), DEADLINE);
+        let get = || parts.keyspace.get(b"k", None, Freshness::default(), DEADLINE);
         let has_caught_up = || parts.admin.health_checks()["replica"].ok;
         assert!(matches!(get().await, Err(ReadError::NotReady(_))));
         assert!(!has_caught_up());

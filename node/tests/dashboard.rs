@@ -202,7 +202,7 @@ fn a_real_node_is_shown_with_its_leadership() {
     let Some(dom) = rendered("alone", node.address) else { return };
     assert_eq!(text(&dom, "leader"), "first");
     assert!(text(&dom, "since").starts_with("leads since"), "{}", text(&dom, "since"));
-    assert_eq!(text(&dom, "revision"), "1");
+    assert_eq!(text(&dom, "revision"), "2");
     assert_eq!(text(&dom, "age"), "up to date");
     let members = text(&dom, "members");
     assert!(members.contains("first") && members.contains("alive") && members.contains("this node"), "{members}");
@@ -375,4 +375,127 @@ fn a_node_that_answers_with_an_error_is_not_called_silent() {
     assert_eq!((text(&dom, "age"), text(&dom, "leader")), ("no news".to_owned(), "unknown".to_owned()));
     assert_eq!(text(&dom, "notice-title"), "This node answers with an error.");
     assert!(text(&dom, "notice-text").contains("the node is starting"));
+}
+
+/// A page that stays open, driven over Chromium's DevTools protocol.
+struct Browser {
+    process: std::process::Child,
+    answers: BufReader<std::process::ChildStdout>,
+    session: Value,
+    _profile: tempfile::TempDir,
+}
+
+impl Browser {
+    fn start() -> Option<Self> {
+        let (chromium, profile) = (chromium()?, tempfile::tempdir().unwrap());
+        // The protocol uses the files 3 and 4.
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", r#"exec "$@" 3<&0 4>&1 >/dev/null"#, "sh"])
+            .arg(chromium.get_program())
+            .args(chromium.get_args());
+        shell.arg("--remote-debugging-pipe").arg(format!("--user-data-dir={}", profile.path().display()));
+        let mut process = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let answers = BufReader::new(process.stdout.take().unwrap());
+        let mut browser = Self { process, answers, session: Value::Null, _profile: profile };
+        let page = browser.call("Target.createTarget", json!({"url": "about:blank"}));
+        browser.session = browser.call("Target.attachToTarget", json!({"targetId": page["targetId"], "flatten": true}))
+            ["sessionId"]
+            .take();
+        Some(browser)
+    }
+
+    fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut call = json!({"id": 1, "method": method, "params": params});
+        if !self.session.is_null() {
+            call["sessionId"] = self.session.clone();
+        }
+        self.process.stdin.as_mut().unwrap().write_all(format!("{call}\0").as_bytes()).unwrap();
+        let messages =
+            self.answers.by_ref().split(0).map(|message| serde_json::from_slice::<Value>(&message.unwrap()).unwrap());
+        messages.into_iter().find(|message| message["id"] == 1).unwrap()["result"].take()
+    }
+
+    /// Waits until an expression of JavaScript is true.
+    fn until(&mut self, expression: &str) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while self.call("Runtime.evaluate", json!({"expression": format!("!!({expression})")}))["result"]["value"]
+            != true
+        {
+            let page = self.call("Runtime.evaluate", json!({"expression": "document.body.innerText"}));
+            assert!(Instant::now() < deadline, "waited in vain for {expression}: {page}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn shows(&mut self, id: &str, text: &str) {
+        self.until(&format!("document.getElementById('{id}').innerText.includes({text:?})"));
+    }
+
+    /// Presses the visible button with this text, by keyboard.
+    fn press(&mut self, text: &str) {
+        let button =
+            format!("[...document.querySelectorAll('button')].find(b => b.offsetParent && b.textContent === {text:?})");
+        self.until(&format!("({button}.focus(), true)"));
+        self.call(
+            "Input.dispatchKeyEvent",
+            json!({"type": "keyDown", "key": "Enter", "windowsVirtualKeyCode": 13, "text": "\r"}),
+        );
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        drop(self.process.kill().and_then(|()| self.process.wait()));
+    }
+}
+
+#[test]
+fn keys_are_browsed_edited_and_watched_on_phone_and_desktop() {
+    let Some(mut browser) = Browser::start() else { return };
+    for (name, width, height) in [("phone", 375, 740), ("desktop", 1280, 900)] {
+        let node = Node::start(&[]);
+        (0..120).for_each(|at| drop(node.put(&format!("/kv/jobs/{at:03}"), "waiting")));
+        for (key, value) in
+            [("web/mode", "blue"), ("web/mode", "<b>green</b>"), ("%ff%01", "binary"), (&"long".repeat(40), "")]
+        {
+            node.put(&format!("/kv/{key}"), value);
+        }
+        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
+        browser.call("Emulation.setDeviceMetricsOverride", size);
+        browser.call("Page.navigate", json!({"url": format!("http://{}/", node.address)}));
+        browser.shows("tree", r"\xff\x01");
+        browser.press("Watch");
+        browser.shows("watch-note", "watching");
+        for button in ["jobs/", "more …", "119", "jobs/", "web/", "mode"] {
+            browser.press(button);
+        }
+        browser.shows("history", "<b>green</b>");
+        browser.until("value.value === '<b>green</b>' && value.readOnly && !save.offsetParent");
+
+        // Saving an old version restores it.
+        browser.press("122");
+        browser.until("value.value === 'blue' && (editing.click(), true)");
+        browser.press("Save");
+        browser.shows("keys-note", "Saved at revision 126.");
+        assert_eq!(node.get("/kv/web/mode").text(), "blue");
+        node.put("/kv/web/mode", "by another client");
+        browser.shows("events", "by another client");
+        browser.press("Delete");
+        browser.shows("keys-note", "the condition does not hold");
+        browser.press("mode");
+        browser.shows("key-facts", "revision 127");
+        browser.press("Delete");
+        browser.shows("events", "delete");
+        assert_eq!(node.get("/kv/web/mode").status, 404);
+
+        browser.until("/at most [1-9]/.test(document.getElementById('writes-most').innerText) && writes.firstChild.getAttribute('d')");
+        browser.until(&format!("document.documentElement.scrollWidth <= {width}"));
+        if let Ok(dir) = std::env::var("MUSTER_SCREENSHOTS") {
+            let picture = browser.call("Page.captureScreenshot", json!({"captureBeyondViewport": true}));
+            let png =
+                base64::Engine::decode(&base64::engine::general_purpose::STANDARD, picture["data"].as_str().unwrap());
+            std::fs::write(Path::new(&dir).join(format!("keys-{name}.png")), png.unwrap()).unwrap();
+        }
+    }
 }

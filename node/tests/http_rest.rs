@@ -99,7 +99,7 @@ fn a_node_alone_is_a_cluster_of_one() {
     assert!(state.add_set.keys().next().unwrap().starts_with(&format!("{}=", member.id)));
     node.put("/kv/k", "v");
     let status: Status = serde_json::from_slice(&node.get("/cluster/status").body).unwrap();
-    assert_eq!((status.id, status.revision, status.failures_tolerated), (member.id, 1, 0));
+    assert_eq!((status.id, status.revision, status.failures_tolerated), (member.id, 2, 0));
     assert_eq!(status.voters.len(), 1);
 }
 
@@ -107,11 +107,17 @@ fn a_node_alone_is_a_cluster_of_one() {
 fn the_configuration_is_read_and_set() {
     let node = Node::start(&["--voters", "3"]);
     let config = |body: &[u8]| serde_json::from_slice::<Config>(body).unwrap();
-    assert_eq!(config(&node.get("/cluster/config").body), Config { voters: 3, replace_after: "5m".to_owned() });
+    assert_eq!(
+        config(&node.get("/cluster/config").body),
+        Config { voters: 3, replace_after: "5m".to_owned(), history_keep: "1h".into(), history_size: "1GiB".into() }
+    );
     let set = node.put("/cluster/config/voters", r#"{"value":"7"}"#);
     assert_eq!((set.status, config(&set.body).voters), (200, 7));
     assert_eq!(node.put("/cluster/config/replace_after", r#"{"value":"90s"}"#).status, 200);
-    assert_eq!(config(&node.get("/cluster/config").body), Config { voters: 7, replace_after: "90s".to_owned() });
+    assert_eq!(
+        config(&node.get("/cluster/config").body),
+        Config { voters: 7, replace_after: "90s".to_owned(), history_keep: "1h".into(), history_size: "1GiB".into() }
+    );
     for (name, body, status) in [
         ("voters", r#"{"value":"0"}"#, 400),
         ("voters", r#"{"value":7}"#, 400),

@@ -17,6 +17,7 @@
 pub mod client;
 pub mod cluster;
 pub mod course;
+mod door;
 pub mod evidence;
 pub mod faults;
 pub mod layouts;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_e2e::judges::{self, Violation};
 use muster_e2e::torture::client::Control as ClientControl;
+use muster_e2e::torture::coordination;
 use muster_e2e::torture::operation::{Call, Condition, Freshness, Seen};
 use muster_e2e::torture::record::{Copy, Injection, Record};
 use muster_e2e::torture::script::{Executor, Script};
@@ -32,6 +33,9 @@ const LAST_OPERATIONS: Millis = 10_000;
 const TWO_CLUSTERS: Millis = 4_000;
 /// The number of attempts to list the keys of the nodes.
 const LIST_ATTEMPTS: usize = 4;
+
+/// The number of clients that use transactions, leases, locks and watches.
+const COORDINATORS: usize = 3;
 
 /// In one of this many runs with more than three nodes, the last node joins while clients write.
 const LATE_JOIN: u64 = 4;
@@ -105,7 +109,7 @@ pub fn run(plan: &Plan) -> Report {
     violations.extend(run.cluster.layouts.judge());
     violations
         .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { judge: "served", what }));
-    run.cluster.sim.note(format!("{:?} {:?}", record.operations, record.ring));
+    run.cluster.sim.note(format!("{:?} {:?} {:?}", record.operations, record.ring, record.coordination));
     let (trace, traces) = (run.cluster.sim.trace(), run.cluster.sim.traces().to_vec());
     let situations = run.ring.situations;
     Report { violations, situations, trace, traces, log: run.log, length: muster_world::now(), record }
@@ -162,6 +166,12 @@ impl Run {
             self.cluster
                 .sim
                 .spawn(self.cluster.clients(), worker.work(Script::new(plan.seed, number), self.stop.clone()));
+            if number < COORDINATORS && plan.control.is_none() {
+                let (door, seed, stop) = (self.worker(number), plan.seed, self.stop.clone());
+                self.cluster
+                    .sim
+                    .spawn(self.cluster.clients(), async move { coordination::work(&door, seed, number, &stop).await });
+            }
             let client = self.ring_client(number);
             self.cluster.sim.spawn(self.cluster.clients(), client.work(plan.seed, self.stop.clone()));
         }
@@ -175,6 +185,10 @@ impl Run {
         }
         self.stop_clients()?;
         self.wait_until_complete("all faults")?;
+        if plan.control.is_none() {
+            let door = self.worker(count);
+            spawn(&self.cluster, async move { coordination::finish(&door).await }).try_wait(&mut self.cluster)??;
+        }
         self.list_all_data()?;
         self.wait_until_at_rest()?;
         self.wait_until_equal()?;

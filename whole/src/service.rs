@@ -6,18 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_e2e::torture::coordination::{self, Ask, Message, Reply};
 use muster_e2e::torture::operation::{Call, Condition, Found, Freshness, Seen};
 use muster_e2e::torture::ring::{RingAnswer, RingWrite};
-use muster_node::kv::service::{Keyspace, WriteError};
-use muster_node::kv::{self, Idempotency, PageQuery, Written};
+use muster_node::kv::service::Keyspace;
+use muster_node::kv::{self, Idempotency, PageQuery, WriteError, Written};
 use muster_node::parts::SimulatedRing;
 use muster_ring::quorum::Consistency;
 use muster_ring::{Layout, Record};
 use muster_world::disk;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::door;
+
 /// The timeout of each request, as in the torture test.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The size of a page in a list.
 const PAGE: usize = 1_000;
@@ -27,6 +30,10 @@ const PAGE: usize = 1_000;
 pub enum Request {
     /// Uses the log keyspace.
     Log(Call, oneshot::Sender<Seen>),
+    /// Uses a transaction, a lease or a lock.
+    Coordinate(Ask, oneshot::Sender<Reply>),
+    /// Watches a prefix from a revision on.
+    Watch(String, u64, oneshot::Sender<mpsc::Receiver<Message>>),
     /// Reads a key of the ring keyspace, or writes it.
     Ring(String, Option<RingWrite>, Consistency, oneshot::Sender<RingAnswer>),
     /// Asks for the ring keyspace on the node's disk.
@@ -51,6 +58,8 @@ pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: m
         tokio::spawn(async move {
             match request {
                 Request::Log(call, answer) => send(answer, perform(&keyspace, call).await),
+                Request::Coordinate(ask, answer) => send(answer, door::perform(&keyspace, ask).await),
+                Request::Watch(prefix, from, answer) => send(answer, door::watch(keyspace, prefix, from)),
                 Request::Ring(key, write, consistency, answer) => {
                     send(answer, perform_on_ring(&ring, &key, write, consistency).await)
                 }
@@ -90,42 +99,45 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
     match call {
         Call::Put { key, value, condition, again } => {
             let digest = hash(&(&key, &value, format!("{condition:?}")));
-            let operation = kv::Operation::Put {
-                key,
-                value: Bytes::from(value),
-                content_type: None,
-                condition: to_condition(condition),
-            };
+            let operation = kv::Operation::Put(kv::Put::new(key, value), to_condition(condition));
             write(keyspace, operation, again, digest).await
         }
         Call::Delete { key, condition, again } => {
             let digest = hash(&(&key, format!("{condition:?}")));
-            write(keyspace, kv::Operation::Delete { key, condition: to_condition(condition) }, again, digest).await
+            write(keyspace, kv::Operation::Delete(key.into(), to_condition(condition)), again, digest).await
         }
         Call::DeletePrefix { prefix, again } => {
             let digest = hash(&prefix);
-            write(keyspace, kv::Operation::DeletePrefix { prefix }, again, digest).await
+            write(keyspace, kv::Operation::DeletePrefix(prefix.into()), again, digest).await
         }
-        Call::Get { key, freshness } => match keyspace.get(&key, to_freshness(freshness), TIMEOUT).await {
-            Ok(read) => Seen::Read {
-                found: read.data.as_ref().map(found),
-                applied: Some(read.revision),
-                staleness: read.staleness.map(millis),
-            },
-            Err(error) => Seen::Failed(error.to_string()),
-        },
+        Call::Get { key, freshness } => {
+            match keyspace.get(key.as_bytes(), None, to_freshness(freshness), TIMEOUT).await {
+                Ok(read) => Seen::Read {
+                    found: read.data.as_ref().map(found),
+                    applied: Some(read.revision),
+                    staleness: read.staleness.map(millis),
+                },
+                Err(error) => Seen::Failed(error.to_string()),
+            }
+        }
         Call::List { prefix, freshness } => {
-            let mut query = PageQuery { prefix, start_after: None, limit: PAGE, keys_only: false };
+            let mut query = PageQuery { limit: PAGE, ..kv::Keys::Prefix(prefix.into()).into() };
             let mut all = Vec::new();
             loop {
-                let read = match keyspace.list(&query, to_freshness(freshness), TIMEOUT).await {
+                let read = match keyspace.list(query.clone(), to_freshness(freshness), TIMEOUT).await {
                     Ok(read) => read,
                     Err(error) => return Seen::Failed(error.to_string()),
                 };
-                all.extend(read.data.items.iter().map(|(key, versioned)| (key.clone(), found(versioned))));
-                query.start_after = all.last().map(|(key, _)| key.clone());
+                all.extend(
+                    read.data
+                        .items
+                        .iter()
+                        .map(|(key, versioned)| (String::from_utf8_lossy(key).into_owned(), found(versioned))),
+                );
+                (query.start_after, query.revision) = (read.data.next(), Some(read.data.revision));
                 if !read.data.more {
-                    let (applied, staleness) = (Some(read.revision), read.staleness.map(millis));
+                    all.retain(|(key, _): &(String, Found)| !key.starts_with(coordination::ALL));
+                    let (applied, staleness) = (Some(read.data.revision), read.staleness.map(millis));
                     return Seen::Listed { found: all, applied, staleness };
                 }
             }
@@ -135,7 +147,7 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
 
 async fn write(keyspace: &Keyspace, operation: kv::Operation, again: Option<String>, digest: u64) -> Seen {
     let idempotency = again.map(|key| Idempotency { key, digest });
-    let clears = matches!(operation, kv::Operation::DeletePrefix { .. });
+    let clears = matches!(operation, kv::Operation::DeletePrefix(_));
     match keyspace.write(operation, idempotency, TIMEOUT).await {
         Ok(Written { revision, existed }) if clears => Seen::Cleared { revision, deleted: existed },
         Ok(Written { revision, existed }) => Seen::Wrote { revision, existed: existed > 0 },
@@ -166,7 +178,7 @@ fn to_freshness(freshness: Freshness) -> kv::Freshness {
     }
 }
 
-fn found(versioned: &kv::Versioned) -> Found {
+pub(crate) fn found(versioned: &kv::Versioned) -> Found {
     let value = String::from_utf8_lossy(&versioned.value).into_owned();
     Found { value, revision: versioned.modify_revision }
 }

@@ -132,6 +132,9 @@ pub struct Status {
     pub applied_index: u64,
     /// The revision applied here.
     pub revision: u64,
+    /// The oldest revision that can be read; `null` until all nodes run release 3.1 or later.
+    #[serde(default)]
+    pub oldest_revision: Option<u64>,
     /// The members that vote.
     pub voters: Vec<Replica>,
     /// The members that only replicate.
@@ -169,6 +172,9 @@ pub struct Disk {
     pub log_bytes: u64,
     /// Size of the state in bytes.
     pub state_bytes: u64,
+    /// Size of the history in bytes.
+    #[serde(default)]
+    pub history_bytes: u64,
     /// Free bytes on the file system.
     pub free_bytes: u64,
     /// Bytes that the node wrote to its disk since its start.
@@ -211,6 +217,12 @@ pub struct Config {
     pub voters: u32,
     /// How long a voter must be dead before a learner replaces it, such as `5m`.
     pub replace_after: String,
+    /// How long the history keeps a revision, such as `1h`.
+    #[serde(default)]
+    pub history_keep: String,
+    /// The size beyond which the history drops its oldest revisions earlier, such as `1GiB`.
+    #[serde(default)]
+    pub history_size: String,
 }
 
 /// Body of `PUT /cluster/config/{name}`.
@@ -218,4 +230,28 @@ pub struct Config {
 pub struct ConfigValue {
     /// The new value, written as in the flag of the same name.
     pub value: String,
+}
+
+/// Answer to `GET /cluster/activity`: the last ten minutes of this node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Activity {
+    /// The time that each sample covers, in milliseconds.
+    pub step_ms: u64,
+    /// Oldest first. There are fewer after a start.
+    pub samples: Vec<ActivitySample>,
+}
+
+/// One step of [`Activity`].
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct ActivitySample {
+    /// Writes per second to `/kv` of the whole cluster, as this node applied them.
+    pub writes: f64,
+    /// Reads per second that this node answered, of both keyspaces.
+    pub reads: f64,
+    /// The mean time in which this node answered writes, in milliseconds; `null` if there were none.
+    pub write_ms: Option<f64>,
+    /// The same for reads, except for those that waited for a change.
+    pub read_ms: Option<f64>,
+    /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.
+    pub lag: u64,
 }

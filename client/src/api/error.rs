@@ -18,6 +18,16 @@ pub struct ErrorDetail {
     pub message: String,
     /// The outcome of a write; `null` for a read.
     pub outcome: Option<Outcome>,
+    /// With [`ErrorCode::Compacted`]: the oldest revision for which the same call works.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest_revision: Option<u64>,
+}
+
+impl ErrorDetail {
+    /// An error without further details.
+    pub fn new(code: ErrorCode, message: impl Into<String>, outcome: Option<Outcome>) -> Self {
+        Self { code, message: message.into(), outcome, oldest_revision: None }
+    }
 }
 
 /// The outcome of a write that did not succeed.
@@ -40,7 +50,7 @@ pub enum ErrorCode {
     UseKv,
     /// 403: the request comes from a web page of another site, or the host name is not the server's.
     Forbidden,
-    /// 404: there is no such key, member or path.
+    /// 404: there is no such key, lease, member or path.
     NotFound,
     /// 405: the path does not have this method.
     MethodNotAllowed,
@@ -50,6 +60,8 @@ pub enum ErrorCode {
     Conflict,
     /// 409: the idempotency key, or the number in the session, was used for another request.
     IdempotencyMismatch,
+    /// 410: the history no longer has the revision.
+    Compacted,
     /// 412: `If-Match` or `If-None-Match` does not hold.
     ConditionFailed,
     /// 413: the key or value is too large.
@@ -87,6 +99,7 @@ impl ErrorCode {
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
             Self::Conflict | Self::IdempotencyMismatch => 409,
+            Self::Compacted => 410,
             Self::ConditionFailed => 412,
             Self::TooLarge => 413,
             Self::UnsupportedEncoding => 415,
@@ -105,13 +118,8 @@ mod tests {
 
     #[test]
     fn the_body_is_as_documented() {
-        let body = ErrorBody {
-            error: ErrorDetail {
-                code: ErrorCode::NoLeader,
-                message: "there is no leader".to_owned(),
-                outcome: Some(Outcome::NotApplied),
-            },
-        };
+        let body =
+            ErrorBody { error: ErrorDetail::new(ErrorCode::NoLeader, "there is no leader", Some(Outcome::NotApplied)) };
         let text = serde_json::to_string(&body).unwrap();
         assert_eq!(text, r#"{"error":{"code":"no_leader","message":"there is no leader","outcome":"not_applied"}}"#);
     }

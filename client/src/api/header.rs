@@ -8,6 +8,12 @@ pub const LEADER: &str = "muster-leader";
 pub const REVISION: &str = "muster-revision";
 /// The revision that created the key.
 pub const CREATE_REVISION: &str = "muster-create-revision";
+/// The number of writes since the key was created.
+pub const KEY_VERSION: &str = "muster-key-version";
+/// The lease of the key, if it has one.
+pub const LEASE: &str = "muster-lease";
+/// The oldest revision that can be read; on listings. It is absent until all nodes run release 3.1 or later.
+pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// An upper bound of how stale the answer is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";
 /// Names the versions of a key that a client has read; `none`: it has read nothing. The client sends it with its next

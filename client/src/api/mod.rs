@@ -9,10 +9,13 @@ pub mod header;
 pub mod health;
 pub mod key;
 pub mod kv;
+pub mod lease;
 pub mod quantity;
 pub mod registry;
 pub mod ring;
 pub mod session;
+pub mod txn;
+pub mod watch;
 
 pub use error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 pub use key::Key;

@@ -8,7 +8,7 @@ use super::client::Client;
 use super::error::Error;
 use super::routes::Aim;
 use super::target::Target;
-use super::transport::{Request, Server};
+use super::transport::Request;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, State, Status, Transfer};
 use crate::api::health::Health;
 
@@ -43,7 +43,7 @@ impl Client {
         self.once(&Request::get("/readyz".to_owned())).await?.json(false)
     }
 
-    /// Sets a value of the replicated configuration: `voters` or `replace_after`.
+    /// Sets a value of the replicated configuration: `voters`, `replace_after`, `history_keep` or `history_size`.
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = Target::new("/cluster/config").segment(name);
         let value = ConfigValue { value: value.into() };
@@ -70,8 +70,7 @@ impl Client {
 
     pub(super) async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let request = Request { patient: false, ..Request::get(path.to_owned()) };
-        let answer = self.call(&request, Aim::Any, None).await?;
-        if answer.status.is_success() { answer.json(false) } else { Err(answer.into_error(false, Server::Node)) }
+        self.call(&request, Aim::Any, None).await?.into_json()
     }
 
     pub(super) async fn change(&self, target: String, body: &impl serde::Serialize) -> Result<(), Error> {

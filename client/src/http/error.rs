@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::retry::{self, Next};
+use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 
 /// Why a call failed.
@@ -24,6 +25,12 @@ pub enum Error {
     ConditionFailed {
         /// The key's modify revision; `None` if the key is absent.
         current: Option<u64>,
+    },
+    /// The history no longer has the revision. Read the keys again, and go on from the revision of that read.
+    #[error("the history no longer has this revision; the oldest one that is available is {oldest}")]
+    Compacted {
+        /// The oldest revision for which the same call works.
+        oldest: u64,
     },
     /// A node answered with an error.
     #[error("{message} ({endpoint})")]
@@ -93,11 +100,22 @@ fn list(tried: &[Tried]) -> String {
     tried.iter().map(Tried::to_string).collect::<Vec<_>>().join("; ")
 }
 
+impl From<KeyError> for Error {
+    fn from(error: KeyError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
 impl Error {
+    /// Whether the same call may succeed later, if it is one that may be repeated.
+    pub(super) fn is_temporary(&self) -> bool {
+        retry::next(self, true, 0) != Next::GiveUp
+    }
+
     /// Whether a write may have been applied. For reads it is always [`Outcome::NotApplied`].
     pub fn outcome(&self) -> Outcome {
         match self {
-            Self::Invalid(_) | Self::ConditionFailed { .. } => Outcome::NotApplied,
+            Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => Outcome::NotApplied,
             Self::Refused { outcome, .. } | Self::NoAnswer { outcome, .. } | Self::Garbled { outcome, .. } => *outcome,
         }
     }
@@ -107,6 +125,7 @@ impl Error {
         match self {
             Self::Refused { code, .. } => Some(*code),
             Self::ConditionFailed { .. } => Some(ErrorCode::ConditionFailed),
+            Self::Compacted { .. } => Some(ErrorCode::Compacted),
             Self::Invalid(_) | Self::NoAnswer { .. } | Self::Garbled { .. } => None,
         }
     }
@@ -130,7 +149,7 @@ impl Error {
     /// valid, because the cluster answers a retry with the outcome of the first attempt.
     pub(super) fn after_unknown(mut self) -> Self {
         match &mut self {
-            Self::Invalid(_) | Self::ConditionFailed { .. } => {}
+            Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}
             Self::Refused { outcome, message, .. } => {
                 // The node's message is only about the last attempt.
                 if *outcome == Outcome::NotApplied {

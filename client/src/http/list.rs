@@ -3,9 +3,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 
@@ -13,16 +10,20 @@ use super::client::Client;
 use super::error::Error;
 use super::read::{Entry, Freshness, ReadInfo, read_options};
 use super::target::Target;
-use super::transport::{Request, Server};
+use super::transport::Request;
 use crate::api::kv::{Item, Page};
+use crate::api::{Key, header};
 
-/// A listing in byte order of the keys. Each page is a consistent snapshot; later pages may show a later state. The
-/// client keeps one page in memory.
+/// A listing in byte order of the keys. All pages show the revision of the first, so the listing is one consistent
+/// snapshot. The client keeps one page in memory.
+///
+/// While nodes of release 3.0 are in the cluster, later pages may show a later state.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until a page is asked for"]
 pub struct List {
     client: Client,
-    prefix: String,
+    prefix: Key,
+    revision: Option<u64>,
     keys_only: bool,
     freshness: Freshness,
     page_size: Option<usize>,
@@ -35,7 +36,7 @@ pub struct List {
 #[derive(Debug, Clone)]
 enum Next {
     First,
-    After(String),
+    After(Key),
     Done,
 }
 
@@ -43,10 +44,11 @@ read_options!(List);
 
 impl Client {
     /// Lists the keys that start with `prefix`, or all keys if it is empty.
-    pub fn list(&self, prefix: impl Into<String>) -> List {
+    pub fn list(&self, prefix: impl Into<Key>) -> List {
         List {
             client: self.clone(),
             prefix: prefix.into(),
+            revision: None,
             keys_only: false,
             freshness: Freshness::default(),
             page_size: None,
@@ -65,7 +67,7 @@ impl List {
     }
 
     /// Starts after this key.
-    pub fn start_after(mut self, key: impl Into<String>) -> Self {
+    pub fn start_after(mut self, key: impl Into<Key>) -> Self {
         self.next = Next::After(key.into());
         self
     }
@@ -87,24 +89,23 @@ impl List {
             Next::Done => return Ok(None),
         };
         let target = Target::new("/kv")
-            .query_if("prefix", Some(&self.prefix).filter(|prefix| !prefix.is_empty()))
-            .query_if("start_after", after)
+            .query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
+            .query_bytes("start_after", after)
+            .query_if("revision", self.revision)
             .query_if("keys_only", self.keys_only.then_some(true))
             .query_if("limit", self.page_size);
         let target = self.freshness.query(target, &self.client);
         let request = Request { waits: true, ..Request::get(target.into_string()) };
         let answer = self.client.call(&request, self.freshness.aim(), self.timeout).await?;
-        if !answer.status.is_success() {
-            return Err(answer.into_error(false, Server::Node));
-        }
-        let page: Page = answer.json(false)?;
+        let (read, has_history) = (ReadInfo::of(&answer), answer.text(header::OLDEST_REVISION).is_some());
+        let page: Page = answer.into_json()?;
         self.client.saw(Some(page.revision));
-        let read = ReadInfo { revision: page.revision, ..ReadInfo::of(&answer) };
-        let entries = page.items.into_iter().map(|item| entry(item, read)).collect::<Result<Vec<_>, _>>();
-        let entries =
-            entries.map_err(|error| answer.garbled(false, format!("an invalid value in the listing: {error}")))?;
+        if has_history {
+            // Every node has the same keys at that revision, so the next pages need no proof of freshness.
+            (self.revision, self.freshness) = (Some(page.revision), Freshness::default());
+        }
         self.next = page.next.map_or(Next::Done, Next::After);
-        Ok(Some(entries))
+        Ok(Some(page.items.into_iter().map(|item| entry(item, ReadInfo { revision: page.revision, ..read })).collect()))
     }
 
     /// Returns the next entry, or `None` after the last.
@@ -125,14 +126,16 @@ impl List {
     }
 }
 
-fn entry(item: Item, read: ReadInfo) -> Result<Entry, base64::DecodeError> {
-    let value = item.value.map(|text| STANDARD.decode(text)).transpose()?.unwrap_or_default();
-    Ok(Entry {
-        key: item.key,
-        value: Bytes::from(value),
-        content_type: None,
-        create_revision: item.create_revision,
-        modify_revision: item.modify_revision,
+fn entry(item: Item, read: ReadInfo) -> Entry {
+    let Item { key, value, content_type, create_revision, modify_revision, version, lease } = item;
+    Entry {
+        key,
+        value: value.unwrap_or_default().0,
+        content_type,
+        create_revision,
+        modify_revision,
+        version,
+        lease,
         read,
-    })
+    }
 }

@@ -1,6 +1,6 @@
 //! The client library: a [`Client`] for programs that keep data in Muster.
 //!
-//! It uses the HTTP API and hides from its caller that there are several nodes. It neither caches nor watches values.
+//! It uses the HTTP API and hides from its caller that there are several nodes. It caches no values.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), muster_client::Error> {
@@ -50,6 +50,9 @@
 //! # }
 //! ```
 //!
+//! **Beyond single keys.** See [`Client::txn`], [`Client::watch`], [`Client::lease`], [`Client::lock`] and
+//! [`Client::election`].
+//!
 //! **The ring.** All of this is about the log keyspace, `/kv`. [`Client::ring`] returns the other one, `/d`, which is for
 //! many independent keys.
 //!
@@ -62,7 +65,9 @@ mod cluster;
 mod discovery;
 mod error;
 mod hedge;
+mod lease;
 mod list;
+mod lock;
 mod moment;
 mod outgoing;
 mod owners;
@@ -78,13 +83,17 @@ mod session;
 mod stand_in;
 mod target;
 mod transport;
+mod watch;
 mod write;
 
 pub use builder::Builder;
 pub use client::Client;
 pub use error::{Error, Retry, Tried};
+pub use lease::Lease;
 pub use list::List;
+pub use lock::{Election, Lock, Locking};
 pub use read::{Entry, Get, ReadInfo};
 pub use registry::{Recorded, Registry};
 pub use ring::{Consistency, RingClient, RingEntry, RingGet, RingStored, RingWrite};
-pub use write::{Delete, DeletePrefix, Put};
+pub use watch::Watch;
+pub use write::{Delete, DeletePrefix, Put, Txn};

@@ -14,22 +14,28 @@ use super::routes::Aim;
 use super::target::Target;
 use super::transport::{Answer, Request};
 use super::write::Call;
+use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
+use crate::api::watch::History;
 use crate::api::{Key, header};
 
 /// A key's value and its revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The key.
-    pub key: String,
+    pub key: Key,
     /// The value; empty in a listing without values.
     pub value: Bytes,
-    /// The content type of the value; `None` in listings.
+    /// The content type of the value.
     pub content_type: Option<String>,
     /// The revision that created the key.
     pub create_revision: u64,
     /// The revision that last wrote it. [`Put::if_revision`](super::Put::if_revision) compares it.
     pub modify_revision: u64,
+    /// The number of writes since the key was created, from 1; 0 if the node's release does not count them.
+    pub version: u64,
+    /// The lease with which the key ends.
+    pub lease: Option<LeaseId>,
     /// Where it was read, and how fresh it is.
     pub read: ReadInfo,
 }
@@ -85,7 +91,7 @@ impl Freshness {
 macro_rules! read_options {
     ($type:ident) => {
         impl $type {
-            /// Has a majority confirm that there is no newer state; in a listing, for each page.
+            /// Has a majority confirm that there is no newer state.
             pub fn linearizable(mut self) -> Self {
                 self.freshness.linearizable = true;
                 self
@@ -94,6 +100,12 @@ macro_rules! read_options {
             /// Limits how stale the data may be. A node that cannot prove it asks the majority.
             pub fn max_staleness(mut self, age: Duration) -> Self {
                 self.freshness.max_staleness = Some(age);
+                self
+            }
+
+            /// Reads the state as of this revision. Fails with [`Error::Compacted`] if the history no longer has it.
+            pub fn revision(mut self, revision: u64) -> Self {
+                self.revision = Some(revision);
                 self
             }
 
@@ -116,15 +128,28 @@ read_options!(Get);
 pub struct Get {
     client: Client,
     key: Result<Key, Error>,
+    revision: Option<u64>,
     freshness: Freshness,
     timeout: Option<Duration>,
 }
 
 impl Client {
     /// Reads a key. Any node answers from its own copy, which includes everything that this client has written or seen.
-    pub fn get(&self, key: impl Into<String>) -> Get {
-        let key = Key::new(key).map_err(|error| Error::Invalid(error.to_string()));
-        Get { client: self.clone(), key, freshness: Freshness::default(), timeout: None }
+    pub fn get(&self, key: impl Into<Key>) -> Get {
+        let key = Key::new(key).map_err(Error::from);
+        Get { client: self.clone(), key, revision: None, freshness: Freshness::default(), timeout: None }
+    }
+
+    /// Returns a page of the changes of a key, newest first, up to `revision` or the latest. For the next page, pass
+    /// [`History::next`].
+    pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
+        let target = Target::new(format!("/history/{}", Key::new(key)?.to_path())).query_if("revision", revision);
+        self.read(Freshness::default().query(target, self), Aim::Any).await?.into_json()
+    }
+
+    /// Sends a read that may wait for a leader or a revision.
+    pub(super) async fn read(&self, target: Target, aim: Aim) -> Result<Answer, Error> {
+        self.call(&Request { waits: true, ..Request::get(target.into_string()) }, aim, None).await
     }
 }
 
@@ -137,7 +162,8 @@ impl Get {
 
     async fn send(self) -> Result<Option<Entry>, Error> {
         let key = self.key?;
-        let target = self.freshness.query(Target::new(format!("/kv/{}", key.to_path())), &self.client);
+        let target = Target::new(format!("/kv/{}", key.to_path())).query_if("revision", self.revision);
+        let target = self.freshness.query(target, &self.client);
         let request = Request { waits: true, ..Request::get(target.into_string()) };
         let answer = self.client.call(&request, self.freshness.aim(), self.timeout).await?;
         if answer.status == StatusCode::NOT_FOUND {
@@ -147,10 +173,12 @@ impl Get {
             return Err(answer.garbled(false, "a value without its revisions".to_owned()));
         };
         Ok(Some(Entry {
-            key: key.into(),
+            key,
             content_type: answer.text(CONTENT_TYPE.as_str()).map(str::to_owned),
             create_revision: created,
             modify_revision: modified,
+            version: answer.number(header::KEY_VERSION).unwrap_or_default(),
+            lease: answer.text(header::LEASE).and_then(|id| id.parse().ok()),
             read: ReadInfo::of(&answer),
             value: answer.body,
         }))

@@ -32,7 +32,7 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
         return Next::GiveUp;
     }
     match error {
-        Error::Invalid(_) | Error::ConditionFailed { .. } => Next::GiveUp,
+        Error::Invalid(_) | Error::ConditionFailed { .. } | Error::Compacted { .. } => Next::GiveUp,
         Error::NoAnswer { .. } | Error::Garbled { .. } => Next::Elsewhere,
         Error::Refused { code, .. } => match code {
             ErrorCode::BadRequest
@@ -43,6 +43,7 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
             | ErrorCode::Conflict
             | ErrorCode::IdempotencyMismatch
             | ErrorCode::ConditionFailed
+            | ErrorCode::Compacted
             | ErrorCode::TooLarge
             | ErrorCode::UnsupportedEncoding
             | ErrorCode::Other => Next::GiveUp,

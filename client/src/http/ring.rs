@@ -136,7 +136,7 @@ impl RingClient {
     /// Reads a key. Of concurrent values, the result is the latest, and a write with its context replaces the others
     /// unseen. [`RingGet::siblings`] returns all, and [`RingGet::resolve`] merges them.
     pub fn get(&self, key: impl Into<String>) -> RingGet {
-        let key = Key::new(key).map_err(|error| Error::Invalid(error.to_string()));
+        let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
         RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
     }
 
@@ -154,7 +154,7 @@ impl RingClient {
     }
 
     fn write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
-        let write = Write::of_key(&self.client, method, "d", key.clone(), body);
+        let write = Write::of_key(&self.client, method, "d", key.clone().into(), body);
         RingWrite { write, key, consistency: Consistency::default() }
     }
 
@@ -185,7 +185,7 @@ impl RingClient {
 
     /// Names the owners of a key.
     pub async fn owners(&self, key: impl Into<String>) -> Result<KeyOwners, Error> {
-        let key = Key::new(key).map_err(|error| Error::Invalid(error.to_string()))?;
+        let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()))?;
         self.client.look(&Target::new("/cluster/ring").query("key", key.to_string()).into_string()).await
     }
 }
@@ -264,14 +264,14 @@ impl RingGet {
             .query_if("siblings", siblings)
             .query_if("consistency", self.consistency.parameter());
         let request = Request { waits: true, ..Request::get(target.into_string()) };
-        let answer = self.client.call_owner(key.as_str(), &request, self.timeout).await?;
+        let answer = self.client.call_owner(key.to_str()?, &request, self.timeout).await?;
         let Some(context) = answer.text(header::CONTEXT).map(str::to_owned) else {
             // Earlier releases have no such path, which says nothing about the key.
             return Err(answer.into_error(false, Server::Node));
         };
         let is_present = answer.status.is_success();
         let entry = RingEntry {
-            key: key.into(),
+            key: key.to_string(),
             value: is_present.then(|| answer.body.clone()),
             content_type: answer.text(CONTENT_TYPE.as_str()).filter(|_| is_present).map(str::to_owned),
             siblings: siblings_of(&answer),

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use percent_encoding::utf8_percent_encode;
+use percent_encoding::{percent_encode, utf8_percent_encode};
 
 use crate::api::key::ESCAPED;
 
@@ -25,19 +25,22 @@ impl Target {
     }
 
     /// Adds a parameter.
-    pub(super) fn query(mut self, name: &str, value: impl Display) -> Self {
-        let value = value.to_string();
-        let _ = write!(self.text, "{}{name}={}", self.separator, utf8_percent_encode(&value, ESCAPED));
-        self.separator = '&';
+    pub(super) fn query(self, name: &str, value: impl Display) -> Self {
+        self.query_bytes(name, Some(value.to_string()))
+    }
+
+    /// Adds a parameter of any bytes, if there are some.
+    pub(super) fn query_bytes(mut self, name: &str, value: Option<impl AsRef<[u8]>>) -> Self {
+        if let Some(value) = value {
+            let _ = write!(self.text, "{}{name}={}", self.separator, percent_encode(value.as_ref(), ESCAPED));
+            self.separator = '&';
+        }
         self
     }
 
     /// Adds a parameter if there is a value for it.
     pub(super) fn query_if(self, name: &str, value: Option<impl Display>) -> Self {
-        match value {
-            Some(value) => self.query(name, value),
-            None => self,
-        }
+        self.query_bytes(name, value.map(|value| value.to_string()))
     }
 
     pub(super) fn into_string(self) -> String {

@@ -47,6 +47,8 @@ pub(super) struct Request {
     pub(super) slow: bool,
     /// Whether to wait for a leader. Otherwise "no leader" is the answer.
     pub(super) patient: bool,
+    /// Whether the body of a successful answer has no end. The caller reads it from [`Answer::rest`].
+    pub(super) streams: bool,
 }
 
 impl Request {
@@ -63,6 +65,7 @@ impl Request {
             says_age: false,
             slow: false,
             patient: true,
+            streams: false,
         }
     }
 
@@ -101,6 +104,8 @@ pub(super) struct Answer {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
+    /// The body, if the request [streams](Request::streams).
+    pub(super) rest: Option<Box<reqwest::Response>>,
 }
 
 /// A kind of Muster server. Only nodes send `Muster-Node`.
@@ -162,8 +167,13 @@ impl Transport {
             Err(_) => return Err(Lost { unsent: false, reason: "no answer in time".to_owned() }),
         };
         let (status, headers) = (response.status(), response.headers().clone());
+        let mut answer = Answer { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), rest: None };
+        if request.streams && status.is_success() {
+            answer.rest = Some(Box::new(response));
+            return Ok(answer);
+        }
         match timeout_at(started + limits.end.max(limits.begin), body(&mut response)).await {
-            Ok(Ok(body)) => Ok(Answer { endpoint: endpoint.to_owned(), status, headers, body }),
+            Ok(Ok(body)) => Ok(Answer { body, ..answer }),
             Ok(Err(reason)) => Err(Lost { unsent: false, reason }),
             Err(_) => Err(Lost { unsent: false, reason: "the answer was incomplete at the deadline".to_owned() }),
         }
@@ -246,6 +256,9 @@ impl Answer {
         if let (ErrorCode::NotFound | ErrorCode::MethodNotAllowed, Some(reason)) = (error.code, other) {
             return Lost { unsent: true, reason: reason.to_owned() }.into_error(&self.endpoint, writes);
         }
+        if let Some(oldest) = error.oldest_revision.filter(|_| error.outcome != Some(Outcome::Unknown)) {
+            return Error::Compacted { oldest };
+        }
         let otherwise = match error.code {
             // Without an outcome, these codes do not prove that the write was not applied.
             ErrorCode::Internal | ErrorCode::Timeout | ErrorCode::Other if writes => Outcome::Unknown,
@@ -258,6 +271,16 @@ impl Answer {
             retry_after: self.number("retry-after").map(Duration::from_secs),
             endpoint: self.endpoint,
         }
+    }
+
+    /// The body of a read as JSON. 404 is an error.
+    pub(super) fn into_json<T: serde::de::DeserializeOwned>(self) -> Result<T, Error> {
+        if self.status.is_success() { self.json(false) } else { Err(self.into_error(false, Server::Node)) }
+    }
+
+    /// The body of a read as JSON, or `None` if the node has no such thing.
+    pub(super) fn found<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, Error> {
+        (self.status != StatusCode::NOT_FOUND).then(|| self.json(false)).transpose()
     }
 
     /// Whether the answer is from a Muster node.

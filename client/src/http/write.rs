@@ -1,4 +1,4 @@
-//! Writes: put, delete, delete by prefix.
+//! Writes: put, delete, delete by prefix, transactions and compaction.
 //!
 //! Each is a value with options that is awaited: `client.put("k", "v").if_absent().await`. Each has a number in the
 //! client's session (see [`crate::api::session`]), the same on every retry, so that the cluster applies it at most
@@ -20,7 +20,10 @@ use super::retry;
 use super::routes::Aim;
 use super::target::{Target, add_query};
 use super::transport::{Answer, Request};
-use crate::api::kv::{DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use crate::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use crate::api::lease::LeaseId;
+use crate::api::quantity::Span;
+use crate::api::txn::{self, TxnAnswer};
 use crate::api::{Key, Outcome, header, session};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
@@ -42,10 +45,19 @@ pub(super) struct Write {
 
 impl Write {
     /// A write of a key in `keyspace`, `kv` or `d`.
-    pub(super) fn of_key(client: &Client, method: Method, keyspace: &str, key: String, body: Bytes) -> Self {
+    pub(super) fn of_key(client: &Client, method: Method, keyspace: &str, key: Key, body: Bytes) -> Self {
         let target = Key::new(key).map(|key| format!("/{keyspace}/{}", key.to_path()));
-        let target = target.map_err(|error| Error::Invalid(error.to_string()));
+        Self::new(client, method, target.map_err(Error::from), body)
+    }
+
+    pub(super) fn new(client: &Client, method: Method, target: Result<String, Error>, body: Bytes) -> Self {
         Self { client: client.clone(), method, target, headers: HeaderMap::new(), body, timeout: None }
+    }
+
+    fn query(&mut self, name: &str, value: impl std::fmt::Display) {
+        if let Ok(target) = &mut self.target {
+            add_query(target, name, value);
+        }
     }
 
     pub(super) fn header(&mut self, name: HeaderName, value: String) {
@@ -63,7 +75,7 @@ impl Write {
 
     /// Sends it as the next write of the client's session, or with an idempotency key: the caller's, or a new one if a
     /// node refuses the session. A refused write was not applied.
-    async fn send(mut self) -> Result<Answer, Error> {
+    pub(super) async fn send(mut self) -> Result<Answer, Error> {
         let mut target = self.target?;
         let started = Instant::now();
         let ticket =
@@ -142,31 +154,113 @@ pub struct DeletePrefix {
     write: Write,
 }
 
+/// A transaction; await it. See [`Client::txn`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Txn {
+    write: Write,
+    txn: txn::Txn,
+}
+
+write_options!(Txn);
 write_options!(Put);
 write_options!(Delete);
 write_options!(DeletePrefix);
 
 impl Client {
     /// Writes a key. The value can be any bytes. `Ok` means that a majority has it on disk.
-    pub fn put(&self, key: impl Into<String>, value: impl Into<Vec<u8>>) -> Put {
+    pub fn put(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Put {
         Put { write: Write::of_key(self, Method::PUT, "kv", key.into(), Bytes::from(value.into())) }
     }
 
     /// Deletes a key. It is not an error if the key is absent: see [`DeleteAnswer::existed`].
-    pub fn delete(&self, key: impl Into<String>) -> Delete {
+    pub fn delete(&self, key: impl Into<Key>) -> Delete {
         Delete { write: Write::of_key(self, Method::DELETE, "kv", key.into(), Bytes::new()) }
     }
 
     /// Deletes all keys that start with `prefix`, atomically. An empty prefix, which matches every key, needs
     /// [`DeletePrefix::everything`].
-    pub fn delete_prefix(&self, prefix: impl Into<String>) -> DeletePrefix {
-        let target = match prefix.into() {
-            empty if empty.is_empty() => Err(Error::Invalid("an empty prefix matches every key".to_owned())),
-            prefix => Ok(Target::new("/kv").query("prefix", prefix).into_string()),
+    pub fn delete_prefix(&self, prefix: impl Into<Key>) -> DeletePrefix {
+        let target = match prefix.into().as_bytes() {
+            b"" => Err(Error::Invalid("an empty prefix matches every key".to_owned())),
+            prefix => Ok(Target::new("/kv").query_bytes("prefix", Some(prefix)).into_string()),
         };
-        let (client, headers, body) = (self.clone(), HeaderMap::new(), Bytes::new());
-        DeletePrefix { write: Write { client, method: Method::DELETE, target, headers, body, timeout: None } }
+        DeletePrefix { write: Write::new(self, Method::DELETE, target, Bytes::new()) }
     }
+
+    /// Begins a transaction. It is applied completely or not at all, and all its writes share one revision.
+    ///
+    /// ```no_run
+    /// # use muster_client::api::txn::{Condition, Operation};
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let moved = client
+    ///     .txn()
+    ///     .when(Condition::exists("todo/17"))
+    ///     .then(Operation::delete("todo/17"))
+    ///     .then(Operation::put("done/17", "by worker 3"))
+    ///     .otherwise(Operation::get("done/17"))
+    ///     .await?;
+    /// println!("{} at revision {}", moved.succeeded, moved.revision);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn txn(&self) -> Txn {
+        Txn { write: Write::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()), txn: txn::Txn::default() }
+    }
+
+    /// Drops the history before a revision, and returns the oldest revision that is left.
+    pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
+        let request = Request::change(Method::POST, "/compact".to_owned(), &Compact { revision })?;
+        let answer = self.call(&Request { repeatable: true, waits: true, ..request }, Aim::Leader, None).await?;
+        answer.json(true).map(|Compacted { oldest_revision }| oldest_revision)
+    }
+}
+
+impl Txn {
+    /// Adds a condition. All of them must hold.
+    pub fn when(mut self, condition: txn::Condition) -> Self {
+        self.txn.conditions.push(condition);
+        self
+    }
+
+    /// Adds an operation for the case that all conditions hold.
+    pub fn then(mut self, operation: txn::Operation) -> Self {
+        self.txn.then.push(operation);
+        self
+    }
+
+    /// Adds an operation for the case that a condition does not hold.
+    pub fn otherwise(mut self, operation: txn::Operation) -> Self {
+        self.txn.otherwise.push(operation);
+        self
+    }
+
+    /// Replaces the conditions and operations.
+    pub fn with(self, txn: txn::Txn) -> Self {
+        Self { txn, ..self }
+    }
+}
+
+impl IntoFuture for Txn {
+    type Output = Result<TxnAnswer, Error>;
+    type IntoFuture = Call<TxnAnswer>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let reads = |operation| matches!(operation, &txn::Operation::Get { .. } | &txn::Operation::List(_));
+            let write = Write { body: json(&self.txn)?, ..self.write };
+            if !self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
+                return write.send().await?.json(true);
+            }
+            let (client, timeout) = (write.client.clone(), write.timeout);
+            client.call(&Request { writes: false, ..write.into_request()? }, Aim::Leader, timeout).await?.into_json()
+        })
+    }
+}
+
+/// A body of JSON.
+pub(super) fn json(body: &impl serde::Serialize) -> Result<Bytes, Error> {
+    serde_json::to_vec(body).map(Bytes::from).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 impl Put {
@@ -185,6 +279,18 @@ impl Put {
     /// Writes only if the key exists.
     pub fn if_exists(mut self) -> Self {
         self.write.header(IF_MATCH, "*".to_owned());
+        self
+    }
+
+    /// Has the key deleted this long after the write, from one second on. The next write of the key replaces that.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.query("ttl", Span(ttl));
+        self
+    }
+
+    /// Has the key deleted when this lease ends. See [`Client::lease`].
+    pub fn lease(mut self, lease: LeaseId) -> Self {
+        self.write.query("lease", lease);
         self
     }
 

@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use muster_client::api::session::{PARAMETER, WriteId};
 use muster_e2e::cluster::{Cluster, Plan};
-use muster_e2e::drive::{Operation, requests::Request};
 
 use crate::system::MEMBERS;
 
@@ -37,17 +35,5 @@ impl Muster {
         let mut targets: Vec<SocketAddr> = self.cluster.nodes.iter().map(|node| node.http()).collect();
         targets.swap(0, leader);
         targets
-    }
-
-    /// Encodes a request for the HTTP API.
-    pub(crate) fn request(operation: Operation, key: &str, value: &[u8], id: Option<WriteId>) -> Request {
-        let (method, query) = match operation {
-            Operation::Write | Operation::ClientWrite => {
-                ("PUT", id.map(|id| format!("?{PARAMETER}={id}&timeout=1800ms")).unwrap_or_default())
-            }
-            Operation::Local => ("GET", String::new()),
-            Operation::Linearizable => ("GET", "?consistency=linearizable".to_owned()),
-        };
-        Request { method, path: format!("/kv/{key}{query}"), body: value.to_vec() }
     }
 }

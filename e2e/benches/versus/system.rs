@@ -93,7 +93,7 @@ impl System {
             Self::Ring(_) | Self::Before(_) if operation == Operation::ClientWrite => return None,
             // For a constant, local and linearizable reads are the same, so measure only one of them.
             Self::Bare(_) if operation == Operation::Linearizable => return None,
-            Self::Muster(_) | Self::Before(_) | Self::Bare(_) => Muster::request,
+            Self::Muster(_) | Self::Before(_) | Self::Bare(_) => requests::of_log,
             Self::Ring(_) => requests::of_ring,
             Self::Etcd(_) => Etcd::request,
         };

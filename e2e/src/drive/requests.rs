@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use muster_client::api::session::WriteId;
+use muster_client::api::session::{PARAMETER, WriteId};
 
 const PREFIX: &str = "bench/";
 
@@ -44,6 +44,18 @@ pub struct Request {
     pub path: String,
     /// Body; ignored for `GET`.
     pub body: Vec<u8>,
+}
+
+/// A request to the log keyspace.
+pub fn of_log(operation: Operation, key: &str, value: &[u8], id: Option<WriteId>) -> Request {
+    let (method, query) = match operation {
+        Operation::Write | Operation::ClientWrite => {
+            ("PUT", id.map(|id| format!("?{PARAMETER}={id}&timeout=1800ms")).unwrap_or_default())
+        }
+        Operation::Local => ("GET", String::new()),
+        Operation::Linearizable => ("GET", "?consistency=linearizable".to_owned()),
+    };
+    Request { method, path: format!("/kv/{key}{query}"), body: value.to_vec() }
 }
 
 /// A request to the ring keyspace: [`Operation::Local`] asks one owner of the key, [`Operation::Linearizable`] a quorum.
@@ -101,13 +113,8 @@ mod tests {
 
     #[test]
     fn requests_are_encoded_whole() {
-        let build = |operation: Operation, key: &str, value: &[u8], _: Option<WriteId>| Request {
-            method: if operation == Operation::Write { "PUT" } else { "GET" },
-            path: format!("/kv/{key}"),
-            body: value.to_vec(),
-        };
         let mut bytes = b"the request before".to_vec();
-        let writes = Requests { operation: Operation::Write, keys: 10, value: 2, build };
+        let writes = Requests { operation: Operation::Write, keys: 10, value: 2, build: of_log };
         writes.encode(7, b"12", None, &mut bytes);
         assert_eq!(bytes, b"PUT /kv/bench/0000007 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n12");
         assert_eq!((writes.sent(), writes.least_body()), (2, 0));

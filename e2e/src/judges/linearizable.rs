@@ -105,11 +105,14 @@ fn apply(number: usize, step: &Step<'_>, state: State) -> Option<State> {
                 Fate::Refused(Some(current)) => state.by.and_then(|_| known_as(state, current)),
                 Fate::Applied { revision, existed, .. } => {
                     let fits = existed.is_none_or(|existed| existed == state.by.is_some());
-                    let goes = holds(write.condition, &state) && fits && revision > state.above;
+                    let goes = holds(write.condition, &state)
+                        && fits
+                        && revision >= state.above + u64::from(!write.changed_nothing());
                     goes.then_some(State { by, revision: Some(revision), above: revision })
                 }
                 Fate::Unknown => {
-                    holds(write.condition, &state).then_some(State { by, revision: None, above: state.above + 1 })
+                    let above = state.above + u64::from(by.or(state.by).is_some());
+                    holds(write.condition, &state).then_some(State { by, revision: None, above })
                 }
             }
         }

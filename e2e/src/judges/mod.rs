@@ -14,6 +14,10 @@
 //! | [`replicas`] | all nodes have the same data at the end |
 //! | [`live`] | writes resume after a fault |
 //! | [`failures`] | no answer reports a failed node, unless its disk is faulty |
+//! | [`watches`] | a watch delivers each event once and in order, and its progress is never ahead of its events |
+//! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
+//! | [`leases`] | a lease never ends early, and ends in time |
+//! | [`locks`] | a lock has one holder at a time, and tokens grow |
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
 //! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
 //! | [`gone`] | a value of the ring that was deleted or replaced never returns |
@@ -26,18 +30,22 @@ pub mod failures;
 pub mod gone;
 pub mod kept;
 pub mod leaders;
+pub mod leases;
 pub mod linearizable;
 pub mod live;
+pub mod locks;
 pub mod once;
 pub mod order;
 pub mod replicas;
 mod search;
+pub mod serializable;
 pub mod served;
 pub mod session;
 pub mod siblings;
 pub mod stale;
 #[cfg(test)]
 mod story;
+pub mod watches;
 pub mod write;
 
 use std::fmt;
@@ -63,7 +71,7 @@ impl fmt::Display for Violation {
 pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All judges.
-pub const JUDGES: [Judge; 15] = [
+pub const JUDGES: [Judge; 19] = [
     ("linearizable", linearizable::judge),
     ("order", order::judge),
     ("cut", cut::judge),
@@ -75,6 +83,10 @@ pub const JUDGES: [Judge; 15] = [
     ("replicas", replicas::judge),
     ("live", live::judge),
     ("failures", failures::judge),
+    ("watches", watches::judge),
+    ("serializable", serializable::judge),
+    ("leases", leases::judge),
+    ("locks", locks::judge),
     ("atomic", atomic::judge),
     ("kept", kept::judge),
     ("gone", gone::judge),

@@ -2,9 +2,9 @@
 //! appear at one revision only. The store's revision must not grow by more than the number of writes that were applied
 //! or may have been.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::write::{Fate, found_by, writes};
+use super::write::{Fate, Write, found_by, writes};
 use crate::torture::operation::Seen;
 use crate::torture::record::Record;
 
@@ -46,7 +46,14 @@ fn grown(record: &Record) -> Option<String> {
     if earlier {
         return None;
     }
-    let applied = later.iter().filter(|write| write.revision().is_some()).count() as u64;
+    // The other clients' writes are in their history. Without a complete one they cannot be counted.
+    let history = record.coordination.history();
+    if record.coordination.watches.iter().any(|watch| watch.completed() > history.until) {
+        return None;
+    }
+    // A delete that finds nothing names the revision of another write.
+    let revisions = later.iter().filter_map(Write::revision).chain(history.changes.keys().copied());
+    let applied = revisions.filter(|revision| *revision > start).collect::<HashSet<_>>().len() as u64;
     let maybe = later.iter().filter(|write| write.fate == Fate::Unknown).count() as u64;
     let grown = end.checked_sub(start)?;
     let right = (applied..=applied + maybe).contains(&grown);

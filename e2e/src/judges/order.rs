@@ -19,10 +19,11 @@ pub fn judge(record: &Record) -> Vec<String> {
     for write in writes(record) {
         let Some(revision) = write.revision() else { continue };
         let what = format!("{} to {:?}", write.key, write.value);
-        if let Some(other) = owners.insert(revision, what.clone()) {
+        let owns = !write.changed_nothing();
+        if owns && let Some(other) = owners.insert(revision, what.clone()) {
             wrong.push(format!("revision {revision} belongs to two writes: {other} and {what}"));
         }
-        later.push((write.began, revision, true, what));
+        later.push((write.began, revision, owns, what));
     }
     for read in record.operations.iter().filter(|done| done.call.freshness() == Some(Freshness::Linearizable)) {
         if let Some((applied, _)) = read.view() {

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use muster_ring::{Actor, Dot, Version, VersionVector};
 
+use crate::torture::coordination::{ALL, Ask, Change, Exchange, Message, Reply, Watched};
 use crate::torture::operation::{Call, Condition, Found, Freshness, Micros, Operation, Seen};
 use crate::torture::record::Record;
 use crate::torture::ring::{RingAnswer, RingOperation, RingWrite, record};
@@ -186,5 +187,39 @@ impl RingStory {
         self.live = values.iter().map(|value| self.written[*value].clone()).collect();
         let answer = self.found();
         self.add(None, answer, when)
+    }
+}
+
+/// Builds the record of transactions, leases, locks and watches. It has one watch of all keys, and times in seconds.
+#[derive(Clone)]
+pub(super) struct CoordinationStory {
+    pub(super) record: Record,
+}
+
+impl Default for CoordinationStory {
+    fn default() -> Self {
+        let mut record = Record::default();
+        record.coordination.watches.push(Watched { prefix: ALL.to_owned(), from: 1, messages: Vec::new() });
+        Self { record }
+    }
+}
+
+impl CoordinationStory {
+    pub(super) fn asked(mut self, began: u64, ask: Ask, reply: Reply) -> Self {
+        let began = began * 1_000_000;
+        self.record.coordination.exchanges.push(Exchange { began, ended: began + 1, ask, reply });
+        self
+    }
+
+    /// The watch receives a whole revision.
+    pub(super) fn changed(mut self, at: u64, revision: u64, changes: &[(&str, Option<&str>)]) -> Self {
+        let before = self.record.coordination.history().states(ALL).pop_last().unwrap_or_default().1;
+        let events = changes.iter().map(|(key, value)| {
+            let (value, previous) = (value.map(str::to_owned), before.get(*key).cloned());
+            Message::Event(Change { revision, key: (*key).to_owned(), value, previous })
+        });
+        let messages = events.chain([Message::Completed(revision)]).map(|message| (at * 1_000_000, message));
+        self.record.coordination.watches[0].messages.extend(messages);
+        self
     }
 }

@@ -47,6 +47,11 @@ pub enum Fate {
 }
 
 impl Write<'_> {
+    /// Whether it is a delete that found nothing. Its revision is that of the store; up to release 3.0 it took one.
+    pub fn changed_nothing(&self) -> bool {
+        self.value.is_none() && matches!(self.fate, Fate::Applied { existed: Some(false), .. })
+    }
+
     /// Revision of the write, if it is known to have been applied.
     pub fn revision(&self) -> Option<u64> {
         match self.fate {
@@ -106,8 +111,10 @@ fn of(done: &Operation) -> Write<'_> {
     };
     let fate = match done.seen {
         Seen::Wrote { revision, existed } => Fate::Applied { revision, existed: Some(existed), acked: true },
-        // The number of deleted keys says nothing about a single key.
-        Seen::Cleared { revision, .. } => Fate::Applied { revision, existed: None, acked: true },
+        // The number of deleted keys says nothing about a single key, unless it is 0.
+        Seen::Cleared { revision, deleted } => {
+            Fate::Applied { revision, existed: (deleted == 0).then_some(false), acked: true }
+        }
         Seen::Refused { current } => Fate::Refused(current),
         Seen::Failed(_) => Fate::Failed,
         Seen::Unknown(_) | Seen::Read { .. } | Seen::Listed { .. } => Fate::Unknown,

@@ -5,8 +5,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use muster_client::Client;
 use muster_client::api::Outcome;
 use muster_client::api::kv::{DeleteAnswer, Page, PrefixDeleteAnswer, PutAnswer};
@@ -272,9 +270,8 @@ fn quality(answer: &Answer) -> (Option<u64>, Option<u64>) {
 /// When the page does not match the description of the API.
 pub fn found_on(page: &Page) -> Vec<(String, Found)> {
     let found = |item: &muster_client::api::kv::Item| {
-        let value = STANDARD.decode(item.value.as_deref().expect("the request asked for values")).expect("base64");
-        let value = String::from_utf8_lossy(&value).into_owned();
-        (item.key.clone(), Found { value, revision: item.modify_revision })
+        let value = String::from_utf8_lossy(&item.value.as_ref().expect("the request asked for values").0).into_owned();
+        (item.key.to_string(), Found { value, revision: item.modify_revision })
     };
     page.items.iter().map(found).collect()
 }
@@ -331,7 +328,7 @@ async fn library(client: &Client, call: &Call) -> Seen {
                 let page = page.unwrap_or_default();
                 let read = page.first().map(|entry| entry.read);
                 let staleness = read.and_then(|read| read.staleness).map(|by| by.as_millis() as u64);
-                let found = page.iter().map(|entry| (entry.key.clone(), found_in(entry))).collect();
+                let found = page.iter().map(|entry| (entry.key.to_string(), found_in(entry))).collect();
                 Seen::Listed { found, applied: read.map(|read| read.revision), staleness }
             })
         }

@@ -8,6 +8,8 @@
 
 pub(crate) mod ballast;
 pub mod client;
+pub mod coordination;
+mod door;
 pub mod operation;
 pub mod record;
 mod replay;

@@ -9,6 +9,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::coordination::Coordination;
 use super::operation::{Call, Found, Micros, Operation, Seen};
 use super::ring::RingOperation;
 
@@ -19,6 +20,8 @@ pub struct Record {
     pub operations: Vec<Operation>,
     /// Operations on the ring keyspace, in the same order.
     pub ring: Vec<RingOperation>,
+    /// Transactions, leases, locks and watches.
+    pub coordination: Coordination,
     /// Reports of nodes that they lead.
     pub leader_reports: Vec<LeaderReport>,
     /// Data of each node at the end.
@@ -133,7 +136,8 @@ impl Record {
         let unknown = count(|seen| matches!(seen, Seen::Unknown(_)));
         let read = self.operations.len() - acked - refused - failed - unknown;
         format!(
-            "{acked} writes acked, {refused} refused by their condition, {unknown} unknown, {read} reads, {failed} failed"
+            "{acked} writes acked, {refused} refused by their condition, {unknown} unknown, {read} reads, {failed} failed; {}",
+            self.coordination.counts()
         )
     }
 
@@ -161,6 +165,7 @@ impl Record {
         for line in self.standings.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
+        writeln!(file, "{}", serde_json::to_string(&self.coordination)?)?;
         file.flush()
     }
 
@@ -180,6 +185,7 @@ impl Record {
                 Line::Operation(done) => record.operations.push(done),
                 Line::Injection(injection) => record.injections.push(injection),
                 Line::LeaderReport(leader_report) => record.leader_reports.push(leader_report),
+                Line::Coordination(coordination) => record.coordination = coordination,
                 Line::Copy(copy) => record.copies.push(copy),
                 Line::Standing(standing) => record.standings.push(standing),
             }
@@ -196,6 +202,7 @@ enum Line {
     LeaderReport(LeaderReport),
     Copy(Copy),
     Standing(Standing),
+    Coordination(Coordination),
 }
 
 /// Records the operations of all clients. Cheap to clone.

@@ -16,6 +16,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 use super::client::{Control, Way, Worker};
+use super::coordination;
+use super::door::HttpDoor;
 use super::operation::{Call, Freshness};
 use super::record::{Injection, Record, Recorder};
 use super::replay::replay;
@@ -33,6 +35,8 @@ use crate::process::BY_ITSELF;
 
 /// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its own.
 const LIBRARIES: usize = 2;
+/// Number of clients that use transactions, leases, locks and watches.
+const COORDINATORS: usize = 3;
 /// 60 s until all nodes vote again after a fault. A lost disk must be refilled and its voter replaced before the next
 /// fault.
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
@@ -147,6 +151,10 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
         && let Err(what) = world.all_run()
     {
         violations.push(Violation { judge: "processes", what });
+    }
+    if violations.is_empty() && gave_up.is_none() && coordinates(plan) {
+        let finished = surviving(coordination::finish(&door(&world, None))).await;
+        violations.extend(finished.err().map(|what| Violation { judge: "leases", what }));
     }
     // With a control, the recorded requests differ from those that were sent, so they cannot be repeated.
     if violations.is_empty() && gave_up.is_none() && plan.control.is_none() {
@@ -278,6 +286,16 @@ fn clock(at: u64) -> String {
     format!("{:>8.3}", at as f64 / 1e6)
 }
 
+/// Whether clients use transactions, leases, locks and watches. Earlier releases have none, and the controls are for the
+/// other judges.
+fn coordinates(plan: &Plan) -> bool {
+    plan.from.is_none() && plan.control.is_none()
+}
+
+fn door(world: &World, library: Option<Client>) -> HttpDoor {
+    HttpDoor { http: world.http.clone(), addresses: world.addresses.clone(), recorder: world.recorder.clone(), library }
+}
+
 struct Clients {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
@@ -314,6 +332,17 @@ impl Clients {
             let (http, addresses) = (world.http.clone(), world.addresses.clone());
             tokio::spawn(watch(http, addresses, node, recorder.clone(), Arc::clone(&stop)))
         }));
+        for client in (0..COORDINATORS).filter(|_| coordinates(plan)) {
+            let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
+            let (plain, library, seed, stop) =
+                (door(world, None), door(world, Some(library)), plan.seed, Arc::clone(&stop));
+            tasks.push(tokio::spawn(async move {
+                tokio::select! {
+                    () = coordination::work(&plain, seed, client, &stop) => {}
+                    () = coordination::watch_throughout(&library), if client == 0 => {}
+                }
+            }));
+        }
         Self { stop, tasks, recorder }
     }
 

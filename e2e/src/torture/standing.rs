@@ -43,7 +43,7 @@ async fn of_cluster(world: &World, node: usize) -> Option<Standing> {
     let Status { cluster_id, term, leader, voters, learners, applied_index, failures_tolerated, .. } =
         world.cluster.nodes[node].status(&world.http).await?;
     let config = world.http.get(world.cluster.nodes[node].url("/cluster/config")).send().await.ok()?;
-    let Config { voters: seats, replace_after } = config.parsed()?;
+    let Config { voters: seats, replace_after, .. } = config.parsed()?;
     let ready = world.http.get(world.cluster.nodes[node].url("/readyz")).send().await.ok()?;
     let unready = if !ready.is_ok() {
         Some(ready.text())
@@ -73,9 +73,9 @@ async fn of_keys(world: &World, standing: &mut Standing) -> Result<(), String> {
         }
         let answer = call.send().await.map_err(|lost| lost.reason)?;
         let page: Page = answer.parsed().ok_or_else(|| answer.text())?;
-        let judged = page.items.into_iter().filter(|item| !item.key.starts_with(OWN));
-        standing.created.extend(judged.map(|item| (item.key, item.create_revision)));
-        after = page.next;
+        let judged = page.items.into_iter().filter(|item| !item.key.to_string().starts_with(OWN));
+        standing.created.extend(judged.map(|item| (item.key.to_string(), item.create_revision)));
+        after = page.next.map(|key| key.to_string());
         if after.is_none() {
             break;
         }

@@ -497,9 +497,13 @@ impl World {
             let answer = call.send().await.map_err(|lost| lost.reason)?;
             let page: Page = answer.parsed().ok_or_else(|| answer.text())?;
             copy.revision = page.revision;
-            copy.found.extend(found_on(&page).into_iter().filter(|(key, _)| !key.starts_with(OWN)));
+            copy.found.extend(
+                found_on(&page)
+                    .into_iter()
+                    .filter(|(key, _)| !key.starts_with(OWN) && !key.starts_with(super::coordination::ALL)),
+            );
             match page.next {
-                Some(next) => after = Some(next),
+                Some(next) => after = Some(next.to_string()),
                 None => return Ok(copy),
             }
         }

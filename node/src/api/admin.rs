@@ -9,7 +9,7 @@ use muster_client::api::cluster::{
     Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status,
 };
 use muster_client::api::health::Check;
-use muster_client::api::quantity::Span;
+use muster_client::api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
 use muster_ring::plan::{self, Needed};
@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::kv::service::{Keyspace, WriteError};
+use crate::kv::WriteError;
+use crate::kv::service::Keyspace;
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
 use crate::metrics::{Kind, Text};
@@ -217,6 +218,7 @@ impl Admin {
             committed_index: figures.committed_index,
             applied_index: figures.applied_index,
             revision: self.keyspace.revision(),
+            oldest_revision: self.keyspace.history().map(|history| history.oldest_revision()),
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: self.failures_tolerated(),
@@ -232,6 +234,7 @@ impl Admin {
         Disk {
             log_bytes,
             state_bytes,
+            history_bytes: status.history_bytes,
             free_bytes: disk.free_bytes,
             written_bytes: status.log_written + status.state_written,
             applied_bytes,
@@ -268,6 +271,8 @@ impl Admin {
         Config {
             voters: u32::try_from(settings::voters(&stored)).unwrap_or(u32::MAX),
             replace_after: Span(settings::replace_after(&stored)).to_string(),
+            history_keep: Span(settings::history_keep(&stored)).to_string(),
+            history_size: Size(settings::history_size(&stored)).to_string(),
         }
     }
 
@@ -282,8 +287,18 @@ impl Admin {
                 voters.to_string()
             }
             settings::REPLACE_AFTER => settings::parse_replace_after(value).map_err(invalid)?.to_string(),
+            settings::HISTORY_KEEP => match value.parse::<Span>().map_err(|error| invalid(error.to_string()))? {
+                Span(keep) if keep < Duration::from_secs(1) => return Err(invalid("must be at least 1s".to_owned())),
+                keep => keep.to_string(),
+            },
+            settings::HISTORY_SIZE => match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
+                Size(..settings::SMALLEST_HISTORY) => return Err(invalid("must be at least 1MiB".to_owned())),
+                size => size.to_string(),
+            },
             _ => {
-                let reason = format!("there is no setting `{name}`; the settings are voters and replace_after");
+                let reason = format!(
+                    "there is no setting `{name}`; the settings are voters, replace_after, history_keep and history_size"
+                );
                 return Err(AdminError::NotFound(reason));
             }
         };
@@ -420,6 +435,15 @@ impl Admin {
         checks.map(|(name, check)| (name.to_owned(), check)).into()
     }
 
+    /// On the leader, the entries that the slowest replica lacks. Elsewhere, the committed ones that are not applied.
+    pub(crate) fn lag(&self) -> u64 {
+        let figures = self.view.figures();
+        let slowest = self.view.matched().into_values().map(Option::unwrap_or_default).min();
+        slowest.map_or(figures.committed_index.saturating_sub(figures.applied_index), |matched| {
+            figures.last_log_index.saturating_sub(matched)
+        })
+    }
+
     /// How many more voters may fail before writes stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
         u32::try_from(self.view.failures_tolerated()).unwrap_or(u32::MAX)
@@ -441,6 +465,14 @@ impl Admin {
             figures.purged_index,
         );
         into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
+        let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());
+        into.gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
+        into.gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watches());
+        into.gauge(
+            "muster_leases",
+            "Leases, including those of keys with a TTL.",
+            self.storage.state().lessor().count(),
+        );
         into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
         into.family("muster_replica_lag_entries", Kind::Gauge, "Entries a replica is behind; on the leader.");
         for (id, matched) in self.view.matched() {
@@ -451,6 +483,7 @@ impl Admin {
         let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
         into.gauge("muster_disk_log_bytes", "Bytes that the log takes.", log_bytes);
         into.gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
+        into.gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
         into.gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
         into.family("muster_disk_written_bytes_total", Kind::Counter, "Bytes written to the disk.");
         for (part, bytes) in [("log", status.log_written), ("state", status.state_written)] {

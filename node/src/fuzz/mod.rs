@@ -102,7 +102,7 @@ fn request(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let mut lines = text.split('\n');
     if let Ok(key) = Key::from_path(lines.next().unwrap_or_default()) {
-        assert_eq!(Key::from_path(&key.to_path()).unwrap().as_str(), key.as_str());
+        assert_eq!(Key::from_path(&key.to_path()).unwrap(), key);
     }
     http::fuzz::request(lines.next().unwrap_or_default(), lines);
 }

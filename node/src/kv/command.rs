@@ -5,13 +5,15 @@
 //! Write { command: Cluster(Configure { .. }), idempotency }   takes no revision
 //! ```
 //!
-//! In the log and between nodes, both kinds are variants of one enum, as releases up to 2.4 wrote them.
+//! In the log and between nodes, both kinds are variants of one enum, which grows at its end.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use muster_ring::LayoutChange;
-use serde::ser::SerializeStructVariant;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-use super::operation::{Condition, Idempotency, Operation};
+use super::{Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
 
 /// One command as it stands in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +25,8 @@ pub struct Write {
 }
 
 /// A change to the keys or to the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Encoded", into = "Encoded")]
 pub enum Command {
     /// Changes keys.
     Kv(Operation),
@@ -41,8 +44,8 @@ pub enum ClusterOperation {
         /// The value, already checked.
         value: String,
     },
-    /// Leaves revisions unused after a recovery, because lost writes may have had them. Releases up to 2.2 stop at this
-    /// command.
+    /// Leaves revisions unused after a recovery, because lost writes may have had them. The history starts anew, so that
+    /// clients that saw a lost write read everything again.
     SkipRevisions {
         /// How many.
         count: u64,
@@ -53,6 +56,19 @@ pub enum ClusterOperation {
         /// The change.
         change: LayoutChange,
     },
+    /// Begins the history, and with it everything else that is new in release 3.1. Earlier releases stop at this command.
+    BeginHistory,
+    /// Ends leases, each with a revision of its own.
+    Expire {
+        /// The term in which the leader decided this. In an entry of another term, the command has no effect.
+        term: u64,
+        /// The last entry that the leader had applied then. Leases that a later entry granted or renewed stay.
+        seen: u64,
+        /// The leases.
+        leases: Vec<LeaseId>,
+    },
+    /// Tells all replicas of the renewal of a long lease.
+    Renew(LeaseId),
 }
 
 impl From<Operation> for Write {
@@ -71,62 +87,78 @@ impl Command {
     /// Bytes of the texts and values in it.
     pub fn size(&self) -> usize {
         match self {
-            Self::Kv(Operation::Put { key, value, .. }) => key.len() + value.len(),
-            Self::Kv(Operation::Delete { key, .. }) => key.len(),
-            Self::Kv(Operation::DeletePrefix { prefix }) => prefix.len(),
+            Self::Kv(Operation::Put(put, _)) => put.size(),
+            Self::Kv(Operation::Delete(key, _) | Operation::DeletePrefix(key)) => key.len(),
+            Self::Kv(Operation::Txn(txn)) => txn.size(),
             Self::Cluster(ClusterOperation::Configure { name, value }) => name.len() + value.len(),
-            Self::Cluster(ClusterOperation::SkipRevisions { .. } | ClusterOperation::ChangeLayout { .. }) => 0,
+            Self::Kv(_) | Self::Cluster(_) => 0,
         }
     }
 }
 
 /// Both kinds in one enum, in the order that fixes their encoding.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 enum Encoded {
-    Put { key: String, value: bytes::Bytes, content_type: Option<String>, condition: Condition },
-    Delete { key: String, condition: Condition },
-    DeletePrefix { prefix: String },
+    PlainPut { key: Bytes, value: Bytes, content_type: Option<Bytes>, condition: Condition },
+    Delete(Bytes, Condition),
+    DeletePrefix(Bytes),
     Configure { name: String, value: String },
     SkipRevisions { count: u64 },
     ChangeLayout { change: LayoutChange },
+    BeginHistory,
+    Put(Put, Condition),
+    Txn(Arc<Txn>),
+    Grant { id: Option<LeaseId>, ttl_ms: u64 },
+    Revoke(LeaseId),
+    Compact(u64),
+    Expire { term: u64, seen: u64, leases: Vec<LeaseId> },
+    Renew(LeaseId),
 }
 
-impl<'de> Deserialize<'de> for Command {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(match Encoded::deserialize(deserializer)? {
-            Encoded::Put { key, value, content_type, condition } => {
-                Self::Kv(Operation::Put { key, value, content_type, condition })
+impl From<Encoded> for Command {
+    fn from(encoded: Encoded) -> Self {
+        match encoded {
+            Encoded::PlainPut { key, value, content_type, condition } => {
+                Self::Kv(Operation::Put(Put { content_type, ..Put::new(key, value) }, condition))
             }
-            Encoded::Delete { key, condition } => Self::Kv(Operation::Delete { key, condition }),
-            Encoded::DeletePrefix { prefix } => Self::Kv(Operation::DeletePrefix { prefix }),
+            Encoded::Put(put, condition) => Self::Kv(Operation::Put(put, condition)),
+            Encoded::Delete(key, condition) => Self::Kv(Operation::Delete(key, condition)),
+            Encoded::DeletePrefix(prefix) => Self::Kv(Operation::DeletePrefix(prefix)),
+            Encoded::Txn(txn) => Self::Kv(Operation::Txn(txn)),
+            Encoded::Grant { id, ttl_ms } => Self::Kv(Operation::Grant { id, ttl_ms }),
+            Encoded::Revoke(lease) => Self::Kv(Operation::Revoke(lease)),
+            Encoded::Compact(revision) => Self::Kv(Operation::Compact(revision)),
             Encoded::Configure { name, value } => Self::Cluster(ClusterOperation::Configure { name, value }),
             Encoded::SkipRevisions { count } => Self::Cluster(ClusterOperation::SkipRevisions { count }),
             Encoded::ChangeLayout { change } => Self::Cluster(ClusterOperation::ChangeLayout { change }),
-        })
+            Encoded::BeginHistory => Self::Cluster(ClusterOperation::BeginHistory),
+            Encoded::Expire { term, seen, leases } => Self::Cluster(ClusterOperation::Expire { term, seen, leases }),
+            Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
+        }
     }
 }
 
-impl Serialize for Command {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            // The first three variants.
-            Self::Kv(operation) => operation.serialize(serializer),
-            Self::Cluster(ClusterOperation::Configure { name, value }) => {
-                let mut variant = serializer.serialize_struct_variant("Command", 3, "Configure", 2)?;
-                variant.serialize_field("name", name)?;
-                variant.serialize_field("value", value)?;
-                variant.end()
-            }
-            Self::Cluster(ClusterOperation::SkipRevisions { count }) => {
-                let mut variant = serializer.serialize_struct_variant("Command", 4, "SkipRevisions", 1)?;
-                variant.serialize_field("count", count)?;
-                variant.end()
-            }
-            Self::Cluster(ClusterOperation::ChangeLayout { change }) => {
-                let mut variant = serializer.serialize_struct_variant("Command", 5, "ChangeLayout", 1)?;
-                variant.serialize_field("change", change)?;
-                variant.end()
-            }
+impl From<Command> for Encoded {
+    fn from(command: Command) -> Self {
+        match command {
+            Command::Kv(Operation::Put(put, condition)) => match put {
+                Put { key, value: Some(value), content_type, lifetime: Lifetime::Unlimited } => {
+                    Self::PlainPut { key, value, content_type, condition }
+                }
+                put => Self::Put(put, condition),
+            },
+            Command::Kv(Operation::Delete(key, condition)) => Self::Delete(key, condition),
+            Command::Kv(Operation::DeletePrefix(prefix)) => Self::DeletePrefix(prefix),
+            Command::Kv(Operation::Txn(txn)) => Self::Txn(txn),
+            Command::Kv(Operation::Grant { id, ttl_ms }) => Self::Grant { id, ttl_ms },
+            Command::Kv(Operation::Revoke(lease)) => Self::Revoke(lease),
+            Command::Kv(Operation::Compact(revision)) => Self::Compact(revision),
+            Command::Cluster(ClusterOperation::Configure { name, value }) => Self::Configure { name, value },
+            Command::Cluster(ClusterOperation::SkipRevisions { count }) => Self::SkipRevisions { count },
+            Command::Cluster(ClusterOperation::ChangeLayout { change }) => Self::ChangeLayout { change },
+            Command::Cluster(ClusterOperation::BeginHistory) => Self::BeginHistory,
+            Command::Cluster(ClusterOperation::Expire { term, seen, leases }) => Self::Expire { term, seen, leases },
+            Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),
         }
     }
 }
@@ -142,18 +174,14 @@ mod tests {
     #[test]
     fn commands_are_encoded_as_in_release_2_4() {
         let idempotency = |key: &str, digest| Some(Idempotency { key: key.to_owned(), digest });
-        let put = Operation::Put {
-            key: "k".into(),
-            value: "v".into(),
-            content_type: Some("text/plain".into()),
-            condition: Condition::ModifiedAt(vec![5, 300]),
-        };
+        let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
+        let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
         let forwarded = idempotency("\u{1}00000000000000000000000000000001-1", 1);
         let writes: Vec<Write> = vec![
             Write { idempotency: idempotency("retry", 7), ..put.into() },
-            Operation::Delete { key: "k".into(), condition: Condition::Absent }.into(),
-            Operation::DeletePrefix { prefix: "a/".into() }.into(),
+            Operation::Delete("k".into(), Condition::Absent).into(),
+            Operation::DeletePrefix("a/".into()).into(),
             Write { idempotency: forwarded, ..configure.into() },
             ClusterOperation::SkipRevisions { count: 1_000 }.into(),
         ];

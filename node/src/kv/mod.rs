@@ -1,17 +1,29 @@
 //! The log keyspace: the keys whose writes go through the replicated log. [`service`] reads and writes it for every
-//! protocol. The other modules are rules over plain values.
+//! protocol, with [`watch`] and `lock` on top of it. The other modules are rules over plain values.
 
 mod arrivals;
 pub mod command;
-pub mod decision;
+pub mod error;
+pub mod event;
+pub mod keys;
+pub mod lessor;
+mod lock;
 pub mod memory;
 pub mod operation;
 pub mod reading;
+pub(crate) mod retention;
 pub mod service;
 pub mod session;
+pub mod txn;
+pub mod watch;
 
 pub use command::{ClusterOperation, Command, Write};
-pub use decision::{Decision, Revisions, decide};
+pub use error::{ReadError, WriteError};
+pub use event::{Cursor, Event};
+pub use keys::Keys;
+pub use lock::{Holder, LockLease};
 pub use memory::Remembered;
-pub use operation::{Condition, Idempotency, Operation, Outcome, Written};
+pub use muster_client::api::lease::LeaseId;
+pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
+pub use txn::{Compare, Field, Step, StepResult, Txn, TxnResult};

@@ -1,36 +1,113 @@
 //! Writes and their outcomes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A user's write. Its keys were checked where they came in (see [`muster_client::api::Key`]).
-///
-/// In the log these are the first variants of one enum (see [`crate::kv::command`]), so their order must stay.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+use super::{Keys, LeaseId, Step, Txn};
+
+/// A user's write. It takes one revision if it changes any key, and none otherwise.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Sets a key.
-    Put {
-        /// The key.
-        key: String,
-        /// Any bytes.
-        value: Bytes,
-        /// The `Content-Type` for reads.
-        content_type: Option<String>,
-        /// The write applies only if this holds.
-        condition: Condition,
-    },
-    /// Removes a key.
-    Delete {
-        /// The key.
-        key: String,
-        /// The write applies only if this holds.
-        condition: Condition,
-    },
+    /// Sets a key if the condition holds.
+    Put(Put, Condition),
+    /// Removes a key if the condition holds.
+    Delete(Bytes, Condition),
     /// Removes every key with this prefix. An empty prefix removes all keys.
-    DeletePrefix {
-        /// The prefix.
-        prefix: String,
+    DeletePrefix(Bytes),
+    /// Runs a transaction, which was [checked](Txn::check).
+    Txn(Arc<Txn>),
+    /// Creates a lease.
+    Grant {
+        /// Its id; `None`: the state picks one.
+        id: Option<LeaseId>,
+        /// Its time to live, in milliseconds.
+        ttl_ms: u64,
     },
+    /// Ends a lease, and removes its keys.
+    Revoke(LeaseId),
+    /// Drops the history before this revision.
+    Compact(u64),
+}
+
+/// The new content of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Put {
+    /// The key.
+    pub key: Bytes,
+    /// Any bytes; `None`: the key must exist, and keeps its value and content type.
+    pub value: Option<Bytes>,
+    /// The `Content-Type` for reads.
+    pub content_type: Option<Bytes>,
+    /// When the key ends.
+    pub lifetime: Lifetime,
+}
+
+/// When a key ends without a delete.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lifetime {
+    /// Never.
+    #[default]
+    Unlimited,
+    /// With this lease, which must exist.
+    Lease(LeaseId),
+    /// This many milliseconds after the write. The key gets a lease of its own.
+    Ttl(u64),
+    /// As before this write. The key must exist.
+    Unchanged,
+}
+
+impl Put {
+    /// A put without a content type, of a key that stays.
+    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self { key: key.into(), value: Some(value.into()), content_type: None, lifetime: Lifetime::Unlimited }
+    }
+
+    /// Bytes of its key and value.
+    pub fn size(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl From<Put> for Operation {
+    fn from(put: Put) -> Self {
+        Self::Put(put, Condition::Always)
+    }
+}
+
+impl Operation {
+    /// Whether it is refused on a full disk. Deletes and compactions free space.
+    pub fn needs_space(&self) -> bool {
+        match self {
+            Self::Put(..) | Self::Grant { .. } => true,
+            Self::Txn(txn) => txn.any(&|step| matches!(step, Step::Put(_))),
+            Self::Delete(..) | Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => false,
+        }
+    }
+
+    /// Whether applying it may take much longer than its size suggests.
+    pub fn touches_many(&self) -> bool {
+        let many = |keys: &Keys| !matches!(keys, Keys::One(_));
+        match self {
+            Self::DeletePrefix(_) | Self::Revoke(_) => true,
+            Self::Txn(txn) => {
+                txn.compares.iter().any(|compare| many(&compare.keys))
+                    || txn.any(&|step| matches!(step, Step::Txn(_)) || matches!(step, Step::Delete(keys) if many(keys)))
+            }
+            Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
+        }
+    }
+
+    /// Whether release 3.0 cannot apply it. Such a write is proposed only after the history has begun.
+    pub fn needs_history(&self) -> bool {
+        match self {
+            Self::Put(Put { key, value: Some(_), lifetime: Lifetime::Unlimited, .. }, _)
+            | Self::Delete(key, _)
+            | Self::DeletePrefix(key) => std::str::from_utf8(key).is_err(),
+            Self::Put(..) | Self::Txn(_) | Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => true,
+        }
+    }
 }
 
 /// A condition on a key, from HTTP's `If-Match` and `If-None-Match`.
@@ -71,7 +148,9 @@ pub struct Idempotency {
     pub digest: u64,
 }
 
-/// The result of a [`Write`](super::Write). Where it names a revision, the write took that revision.
+/// The result of a [`Write`](super::Write). Its revision is the one that it took, or else that of the store.
+///
+/// Outcomes are stored and sent by their position, so new variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// A put was applied.
@@ -88,14 +167,14 @@ pub enum Outcome {
         /// Whether the key existed.
         existed: bool,
     },
-    /// A prefix delete was applied.
+    /// A prefix delete was applied, or a lease was revoked.
     PrefixDeleted {
         /// The revision of this write.
         revision: u64,
         /// The number of deleted keys.
         deleted: u64,
     },
-    /// A cluster operation was applied. It takes no revision.
+    /// A cluster operation or a compaction was applied. It takes no revision.
     Configured,
     /// The condition did not hold; nothing changed.
     ConditionFailed {
@@ -104,12 +183,54 @@ pub enum Outcome {
     },
     /// The idempotency key belongs to another request, or to a finished one; nothing changed.
     IdempotencyMismatch,
+    /// A transaction was applied. The history has the results of its reads.
+    Txn {
+        /// The revision of this write.
+        revision: u64,
+        /// The branches that it took, see [`Txn::choose`].
+        path: Vec<bool>,
+        /// For each step that ran, the number of keys that it replaced or deleted.
+        existed: Vec<u64>,
+    },
+    /// A lease was created.
+    Granted(LeaseId),
+    /// The state does not allow the write; nothing changed.
+    Rejected(Rejection),
+}
+
+/// Why the state does not allow a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejection {
+    /// The lease does not exist.
+    #[error("there is no lease {0}: it has expired, was revoked, or was never granted")]
+    NoLease(LeaseId),
+    /// A lease with this id exists.
+    #[error("the lease {0} exists already")]
+    LeaseExists(LeaseId),
+    /// The put keeps the old value or lease, but the key does not exist.
+    #[error("there is no such key")]
+    NoKey,
+    /// The history no longer has the revision.
+    #[error("the history no longer has this revision; the oldest one that is available is {oldest}")]
+    Compacted {
+        /// The oldest revision for which the request works.
+        oldest: u64,
+    },
+    /// No write has taken the revision yet.
+    #[error("this revision lies in the future; the store is at revision {latest}")]
+    Future {
+        /// The revision of the store.
+        latest: u64,
+    },
+    /// The conditions of a transaction would hold up other writes for too long.
+    #[error("the conditions of a transaction that writes may cover 16 MiB of keys and values; use longer prefixes")]
+    TooManyKeys,
 }
 
 /// An applied write to the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
-    /// The revision of this write.
+    /// The revision that it took, or else that of the store.
     pub revision: u64,
     /// The number of keys that it replaced or deleted.
     pub existed: u64,

@@ -12,16 +12,19 @@ use muster_cluster::world;
 use muster_ring::LayoutChange;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use crate::kv::arrivals::Arrivals;
 use crate::kv::memory::REMEMBERED_MS;
+use crate::kv::watch::{Watcher, Watches};
 use crate::kv::{
-    ClusterOperation, Command, Freshness, Idempotency, Operation, Outcome, Page, PageQuery, Reading, Versioned, Write,
-    Written, session,
+    ClusterOperation, Command, Freshness, Idempotency, Keys, LeaseId, Operation, Outcome, Page, PageQuery, ReadError,
+    Reading, Rejection, Step, StepResult, Txn, TxnResult, Versioned, Write, WriteError, Written, retention, session,
 };
-use crate::raft::{ClusterView, Point, Proposer, ReadIndex, Refusal, Replication};
-use crate::storage::state::{Progress, State, StateError};
+use crate::raft::{ClusterView, LeaseCall, LeaseTime, Leases, Point, Proposer, ReadIndex, Refusal, Replication};
+use crate::storage::Storage;
+use crate::storage::state::{History, Progress, Reader, State, Version};
 use crate::uptime::Uptime;
 
 /// The pause before a request tries again whose leader refused it or was not reached.
@@ -44,6 +47,8 @@ pub struct Keyspace {
     view: Arc<ClusterView>,
     proposer: Proposer,
     reads: ReadIndex,
+    leases: Leases,
+    watches: Arc<Watches>,
     state: Arc<State>,
     progress: watch::Receiver<Progress>,
     /// Whether this node had data when it started.
@@ -55,11 +60,17 @@ pub struct Keyspace {
     arrivals: Arrivals,
     /// The number of requests that pause before they try again.
     retrying: AtomicU32,
+    _tasks: [AbortOnDropHandle<()>; 2],
 }
 
 impl Keyspace {
     /// The keyspace that this engine replicates. Must be called within a tokio runtime.
-    pub fn new(replication: &Replication, state: Arc<State>) -> Self {
+    pub fn new(replication: &Replication, storage: &Storage) -> Self {
+        let state = storage.state().clone();
+        let watches = Arc::new(Watches::new(state.clone()));
+        let retention =
+            retention::run(replication.view.clone(), replication.proposer.clone(), state.clone(), storage.disk());
+        let tasks = [tokio::spawn(watches.clone().dispatch()), tokio::spawn(retention)];
         let progress = state.progress();
         let arrivals = Arrivals::follow(progress.clone());
         let had_data = progress.borrow().applied.is_some();
@@ -67,6 +78,9 @@ impl Keyspace {
             view: replication.view.clone(),
             proposer: replication.proposer.clone(),
             reads: replication.reads.clone(),
+            leases: replication.leases.clone(),
+            watches,
+            _tasks: tasks.map(AbortOnDropHandle::new),
             state,
             progress,
             had_data,
@@ -89,7 +103,7 @@ impl Keyspace {
             // pause.
             changed = leadership.changed() => changed.is_ok(),
             () = self.pause(leader, deadline) => true,
-            () = self.stopped() => false,
+            _ = self.stopped() => false,
         }
     }
 
@@ -104,49 +118,145 @@ impl Keyspace {
         sleep_until((Instant::now() + pause).min(deadline)).await;
     }
 
-    async fn stopped(&self) {
+    /// Waits until the node stops, and returns the error for requests that wait.
+    pub async fn stopped(&self) -> ReadError {
         let mut stopping = self.stopping.subscribe();
         if stopping.wait_for(|stopping| *stopping).await.is_err() {
             std::future::pending::<()>().await;
         }
+        ReadError::NotReady(STOPPING.to_owned())
     }
 
-    /// Changes keys, waiting up to `timeout` for a leader and its answer.
+    /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
     pub async fn write(
         &self,
         operation: Operation,
         idempotency: Option<Idempotency>,
         timeout: Duration,
     ) -> Result<Written, WriteError> {
-        match self.submit(Write { command: Command::Kv(operation), idempotency }, timeout).await? {
+        match self.change(operation, idempotency, Instant::now() + timeout).await? {
             Outcome::Put { revision, created } => Ok(Written { revision, existed: u64::from(!created) }),
             Outcome::Deleted { revision, existed } => Ok(Written { revision, existed: u64::from(existed) }),
             Outcome::PrefixDeleted { revision, deleted } => Ok(Written { revision, existed: deleted }),
+            // The outcome of another kind of write, which had the same number in its session.
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// Runs a [checked](Txn::check) transaction, waiting like [`Self::write`]. One that only reads is linearizable too.
+    pub async fn txn(
+        &self,
+        txn: Arc<Txn>,
+        idempotency: Option<Idempotency>,
+        timeout: Duration,
+    ) -> Result<TxnResult, WriteError> {
+        let deadline = Instant::now() + timeout;
+        if txn.only_reads() {
+            self.linearize(deadline).await?;
+            let since = txn.compares_ranges().then_some(0);
+            return Ok(self.read_since(since, move |reader| reader.run(&txn)).await?);
+        }
+        let outcome = self.change(Operation::Txn(txn.clone()), idempotency, deadline).await?;
+        let Outcome::Txn { revision, path, existed } = outcome else { return Err(WriteError::IdempotencyMismatch) };
+        if !txn.steps(&path).iter().any(|step| matches!(step, Step::Read(_))) {
+            return Ok(TxnResult { revision, path, results: existed.into_iter().map(StepResult::Existed).collect() });
+        }
+        let read = move |reader: &Reader| {
+            Ok(TxnResult { results: reader.results(&txn.steps(&path), &existed, revision)?, revision, path })
+        };
+        let results = async {
+            self.wait_revision(revision, deadline).await?;
+            self.read_since(Some(revision), read).await
+        };
+        results.await.map_err(|error| WriteError::NoResults(revision, error))
+    }
+
+    /// Drops the history before a revision, waiting like [`Self::write`].
+    pub async fn compact(&self, revision: u64, timeout: Duration) -> Result<(), WriteError> {
+        let deadline = Instant::now() + timeout;
+        let compacted = self.change(Operation::Compact(revision), None, deadline).await;
+        if compacted.is_ok() {
+            // A follower applies it a little later than the leader, and the client's next read must see it.
+            let mut progress = self.progress.clone();
+            let is_applied = |now: &Progress| now.history.is_some_and(|history| history.floor >= revision);
+            let _: Result<_, _> = timeout_at(deadline, progress.wait_for(is_applied)).await;
+        }
+        compacted.map(drop)
+    }
+
+    /// Creates a lease, waiting like [`Self::write`].
+    pub async fn grant(
+        &self,
+        ttl: Duration,
+        idempotency: Option<Idempotency>,
+        timeout: Duration,
+    ) -> Result<LeaseId, WriteError> {
+        let grant = Operation::Grant { id: None, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        match self.change(grant, idempotency, Instant::now() + timeout).await? {
+            Outcome::Granted(id) => Ok(id),
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// Starts the time of a lease again, and returns its time to live. After an error, it may have been renewed.
+    pub async fn renew(&self, id: LeaseId, timeout: Duration) -> Result<Duration, ReadError> {
+        Ok(self.ask_lessor(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
+    }
+
+    /// The time of a lease, and up to `limit` of its keys.
+    pub async fn lease(
+        &self,
+        id: LeaseId,
+        start_after: Option<&[u8]>,
+        limit: usize,
+        timeout: Duration,
+    ) -> Result<(LeaseTime, Vec<bytes::Bytes>), ReadError> {
+        let deadline = Instant::now() + timeout;
+        let time = self.ask_lessor(LeaseCall { id, renew: false }, deadline).await?;
+        self.linearize(deadline).await?;
+        Ok((time, self.state.reader()?.leased(id, start_after, limit)?.ok_or(Rejection::NoLease(id))?))
+    }
+
+    async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
+        self.wait_for_history(deadline).await?;
+        Ok(self.ask_leader(deadline, || self.leases.ask(call)).await?.ok_or(Rejection::NoLease(call.id))?)
+    }
+
+    /// Has a user's write applied. Outcomes that changed nothing become errors.
+    async fn change(
+        &self,
+        operation: Operation,
+        idempotency: Option<Idempotency>,
+        deadline: Instant,
+    ) -> Result<Outcome, WriteError> {
+        if operation.needs_history() {
+            self.wait_for_history(deadline).await?;
+        }
+        match self.submit(Write { command: Command::Kv(operation), idempotency }, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
-            // Only cluster operations have this outcome, so the leader's answer proves nothing.
-            Outcome::Configured => Err(WriteError::Unknown),
+            Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
+            outcome => Ok(outcome),
         }
     }
 
     /// Sets a value of the replicated configuration, waiting like [`Self::write`].
     pub async fn configure(&self, name: &str, value: &str, timeout: Duration) -> Result<(), WriteError> {
         let configure = ClusterOperation::Configure { name: name.to_owned(), value: value.to_owned() };
-        self.submit(configure.into(), timeout).await.map(|_| ())
+        self.submit(configure.into(), Instant::now() + timeout).await.map(|_| ())
     }
 
     /// Changes the layout of the ring, waiting like [`Self::write`]. Another change may have come first, and then this one
     /// has no effect.
     pub(crate) async fn change_layout(&self, change: LayoutChange, timeout: Duration) -> Result<(), WriteError> {
-        self.submit(ClusterOperation::ChangeLayout { change }.into(), timeout).await.map(|_| ())
+        self.submit(ClusterOperation::ChangeLayout { change }.into(), Instant::now() + timeout).await.map(|_| ())
     }
 
     /// Has the leader apply a write, and retries where that is safe.
     ///
     /// A write without a session or a key gets a number in this node's own session. If the leader changes meanwhile,
     /// this node can send the write to the next one, and a plain HTTP client still gets a clear answer.
-    async fn submit(&self, mut write: Write, timeout: Duration) -> Result<Outcome, WriteError> {
-        let deadline = Instant::now() + timeout;
+    async fn submit(&self, mut write: Write, deadline: Instant) -> Result<Outcome, WriteError> {
         if let Some(id) = write.idempotency.as_ref().and_then(session::from_idempotency) {
             self.check_session(id, deadline).await?;
         }
@@ -206,32 +316,138 @@ impl Keyspace {
         if is_known() { Ok(()) } else { Err(WriteError::UnknownSession) }
     }
 
-    /// Reads a key, waiting up to `timeout` for the wanted freshness.
+    /// Reads a key, as it is or as it was at a revision. Waits up to `timeout` for the wanted freshness.
     pub async fn get(
         &self,
-        key: &str,
+        key: &[u8],
+        revision: Option<u64>,
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<Reading<Option<Versioned>>, ReadError> {
-        self.refresh(freshness, timeout).await?;
-        self.has_data()?;
+        if revision.is_some() {
+            let key = key.to_vec();
+            return self.read(revision, revision, freshness, timeout, move |reader| reader.get(&key, revision)).await;
+        }
+        self.refresh(freshness, Instant::now() + timeout).await?;
         let fresh_at = self.reads.fresh_at();
         let (data, revision) = self.state.get(key)?;
         Ok(self.reading(data, revision, fresh_at))
     }
 
-    /// Lists a page of keys, waiting up to `timeout` for the wanted freshness.
+    /// Lists a page of keys, waiting like [`Self::get`].
     pub async fn list(
         &self,
-        query: &PageQuery,
+        query: PageQuery,
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<Reading<Page>, ReadError> {
-        self.refresh(freshness, timeout).await?;
-        self.has_data()?;
+        self.read(query.revision, query.revision, freshness, timeout, move |reader| reader.page(&query)).await
+    }
+
+    /// Lists the changes of a key as [`Reader::versions`] does, waiting like [`Self::get`].
+    pub async fn versions(
+        &self,
+        key: bytes::Bytes,
+        (revision, limit): (Option<u64>, usize),
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Reading<(Vec<Version>, bool)>, ReadError> {
+        self.wait_for_history(Instant::now() + timeout).await?;
+        // It may go back to the beginning of the history.
+        self.read(revision, Some(0), freshness, timeout, move |reader| reader.versions(&key, revision, limit)).await
+    }
+
+    /// Watches keys from a revision on, or else from now on. Waits like [`Self::get`].
+    pub async fn watch(
+        &self,
+        keys: Keys,
+        from: Option<u64>,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Watcher, ReadError> {
+        let deadline = Instant::now() + timeout;
+        self.wait_for_history(deadline).await?;
+        self.refresh(freshness, deadline).await?;
+        let Progress { revision, history, .. } = *self.progress.borrow();
+        let oldest = history.unwrap_or_default().oldest_event();
+        match from.unwrap_or(revision + 1) {
+            from if from < oldest => Err(Rejection::Compacted { oldest }.into()),
+            from => Ok(self.watches.watch(keys, from)),
+        }
+    }
+
+    /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has. `since` is that of
+    /// [`Self::read_since`].
+    async fn read<T: Send + 'static>(
+        &self,
+        revision: Option<u64>,
+        since: Option<u64>,
+        freshness: Freshness,
+        timeout: Duration,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<Reading<T>, ReadError> {
+        let deadline = Instant::now() + timeout;
+        if let Some(revision) = revision {
+            self.wait_for_history(deadline).await?;
+            self.catch_up(revision, deadline).await?;
+        }
+        self.refresh(freshness, deadline).await?;
         let fresh_at = self.reads.fresh_at();
-        let (data, revision) = self.state.page(query)?;
-        Ok(self.reading(data, revision, fresh_at))
+        let (data, latest) = self.read_since(since, |reader| Ok((read(reader)?, reader.revision()))).await?;
+        Ok(self.reading(data, latest, fresh_at))
+    }
+
+    /// Reads from one snapshot, at most as far back as `revision`. A read that may need the history's files gets a thread.
+    async fn read_since<T: Send + 'static>(
+        &self,
+        revision: Option<u64>,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let reader = self.state.reader()?;
+        if revision.is_none_or(|revision| revision >= reader.revision() || self.state.has_in_memory(revision)) {
+            return read(&reader);
+        }
+        world::spawn_blocking(move || read(&reader)).await.map_err(|error| ReadError::Storage(error.to_string()))?
+    }
+
+    /// Waits until this node has applied `revision`, or knows that no node has.
+    pub async fn catch_up(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
+        if self.revision() < revision { self.linearize(deadline).await } else { Ok(()) }
+    }
+
+    /// Waits until the history has begun, which is the sign that all nodes understand the commands of release 3.1.
+    async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
+        if self.history().is_some() {
+            return Ok(());
+        }
+        let mut progress = self.progress.clone();
+        let begun = async {
+            timeout_at(deadline, progress.wait_for(|now| now.history.is_some())).await.is_ok_and(|seen| seen.is_ok())
+        };
+        tokio::select! {
+            true = begun => return Ok(()),
+            () = sleep_until(deadline) => {}
+            stopping = self.stopped() => return Err(stopping),
+        }
+        Err(ReadError::NotReady(match self.view.without_history() {
+            old if old.is_empty() => format!("the history has not begun yet: {}", self.view.why_unanswered()),
+            old => format!("this call needs release 3.1 on all nodes; upgrade, start or remove {}", old.join(", ")),
+        }))
+    }
+
+    /// The extent of the history on this node; `None` before it has begun.
+    pub fn history(&self) -> Option<History> {
+        self.progress.borrow().history
+    }
+
+    /// The leader, if this node has heard it lately.
+    pub fn leader(&self) -> Option<Uuid> {
+        self.view.leader()
+    }
+
+    /// The number of open watches.
+    pub fn watches(&self) -> usize {
+        self.watches.count()
     }
 
     /// Refuses a read before this node has received the data once, since every key would seem to be absent. Later the
@@ -254,14 +470,13 @@ impl Keyspace {
     }
 
     /// Waits until this node's state is as fresh as wanted.
-    async fn refresh(&self, freshness: Freshness, timeout: Duration) -> Result<(), ReadError> {
-        let deadline = Instant::now() + timeout;
+    async fn refresh(&self, freshness: Freshness, deadline: Instant) -> Result<(), ReadError> {
         if let Some(revision) = freshness.min_revision {
             self.wait_revision(revision, deadline).await?;
         }
         let too_stale = |limit: Duration| self.reads.staleness().is_none_or(|staleness| staleness > limit);
         if freshness.linearizable {
-            self.linearize(deadline).await
+            self.linearize(deadline).await?;
         } else if let Some(limit) = freshness.max_staleness.filter(|limit| too_stale(*limit)) {
             // A linearizable read meets every limit, because it is confirmed after the request has arrived.
             self.linearize(deadline).await.map_err(|error| match error {
@@ -271,10 +486,9 @@ impl Keyspace {
                     limit.as_millis()
                 )),
                 other => other,
-            })
-        } else {
-            Ok(())
+            })?;
         }
+        self.has_data()
     }
 
     async fn wait_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
@@ -283,7 +497,7 @@ impl Keyspace {
         }
         let reached = tokio::select! {
             reached = timeout_at(deadline, self.arrivals.reached(revision)) => reached.is_ok(),
-            () = self.stopped() => return Err(ReadError::NotReady(STOPPING.to_owned())),
+            stopping = self.stopped() => return Err(stopping),
         };
         if reached {
             return Ok(());
@@ -297,34 +511,39 @@ impl Keyspace {
     /// Has a majority confirm the commit index, and waits until this node has applied it. Each retry asks for a new
     /// index.
     async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
-        let stopping = || ReadError::NotReady(STOPPING.to_owned());
+        let point = self.ask_leader(deadline, || self.reads.confirm()).await?;
+        tokio::select! {
+            // Usually, the entry is applied already.
+            biased;
+            applied = self.wait_applied(point, deadline) => applied,
+            stopping = self.stopped() => Err(stopping),
+        }
+    }
+
+    /// Asks until a leader answers whom a majority confirms.
+    async fn ask_leader<T, F: Future<Output = Result<T, Refusal>>>(
+        &self,
+        deadline: Instant,
+        ask: impl Fn() -> F,
+    ) -> Result<T, ReadError> {
         let mut leadership = self.view.leadership();
         loop {
             if Instant::now() >= deadline {
                 return Err(ReadError::NoLeader(self.view.why_unanswered()));
             }
             let leader = leadership.borrow_and_update().leader;
-            let confirmed = tokio::select! {
-                confirmed = timeout_at(deadline, self.reads.confirm()) => confirmed,
-                () = self.stopped() => return Err(stopping()),
+            let answer = tokio::select! {
+                answer = timeout_at(deadline, ask()) => answer,
+                stopping = self.stopped() => return Err(stopping),
             };
-            match confirmed {
-                Err(_) => {
-                    return Err(ReadError::NoLeader("no majority confirmed the leader in time".to_owned()));
-                }
-                Ok(Ok(point)) => {
-                    return tokio::select! {
-                        // Usually, the entry is applied already.
-                        biased;
-                        applied = self.wait_applied(point, deadline) => applied,
-                        () = self.stopped() => Err(stopping()),
-                    };
-                }
+            match answer {
+                Err(_) => return Err(ReadError::NoLeader("no majority confirmed the leader in time".to_owned())),
+                Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(Refusal::Overloaded)) => return Err(ReadError::Overloaded),
                 Ok(Err(_)) => {}
             }
             if !self.may_retry(&mut leadership, leader, deadline).await {
-                return Err(stopping());
+                return Err(ReadError::NotReady(STOPPING.to_owned()));
             }
         }
     }
@@ -351,63 +570,5 @@ struct Retried<'a>(&'a AtomicU32);
 impl Drop for Retried<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Why a write was not applied, or may not have been.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WriteError {
-    /// The condition does not hold; nothing was applied.
-    #[error("the condition does not hold; nothing was written")]
-    ConditionFailed {
-        /// The key's modify revision, if it exists.
-        current: Option<u64>,
-    },
-    /// The idempotency key belongs to another request; nothing was applied.
-    #[error("this Idempotency-Key, or this number of the session, was used for another request; use a new one")]
-    IdempotencyMismatch,
-    /// No leader was reached in time. Nothing was applied; try again.
-    #[error("{0}; nothing was written")]
-    NoLeader(String),
-    /// The write may have been applied, or may be applied later.
-    #[error("no answer in time; the write may or may not be applied")]
-    Unknown,
-    /// The cluster does not know the session (any more), or knows too many; nothing was applied.
-    #[error("this session is unknown or has expired; nothing was written, begin a new one or send an Idempotency-Key")]
-    UnknownSession,
-    /// Too many writes wait; nothing was applied.
-    #[error("too many writes wait for the leader; nothing was written, retry a little later")]
-    Overloaded,
-    /// The disk is full; nothing was applied.
-    #[error("{0}; nothing was written, free space and retry")]
-    DiskFull(String),
-    /// The node is starting or stopping; nothing was applied.
-    #[error("{0}; nothing was written")]
-    NotReady(String),
-}
-
-/// Why a read failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    /// Too many reads wait for the leader.
-    #[error("too many reads wait for the leader; retry a little later")]
-    Overloaded,
-    /// A linearizable read reached no leader in time.
-    #[error("{0}")]
-    NoLeader(String),
-    /// This node did not become fresh enough in time.
-    #[error("{0}")]
-    TooStale(String),
-    /// The node is starting or stopping, or has no data yet. Another node may answer.
-    #[error("{0}")]
-    NotReady(String),
-    /// The disk failed, or the data on it is damaged.
-    #[error("{0}")]
-    Storage(String),
-}
-
-impl From<StateError> for ReadError {
-    fn from(error: StateError) -> Self {
-        Self::Storage(error.to_string())
     }
 }

@@ -74,6 +74,7 @@ impl Gossip {
             cluster_id,
             priority: flags.priority,
             knows_ring: true,
+            knows_history: true,
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };

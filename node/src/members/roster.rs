@@ -32,6 +32,9 @@ pub struct Card {
     /// Its zone; empty if it has none. Releases up to 2.6 know no zones.
     #[serde(skip)]
     pub zone: String,
+    /// Whether it can apply the entries that begin and use the history. Releases up to 3.0 cannot.
+    #[serde(skip)]
+    pub knows_history: bool,
 }
 
 /// The vote of a node without a cluster on the node that founds one.
@@ -55,7 +58,7 @@ impl Card {
         bytes.push(if self.knows_ring { KNOWS_RING } else { 0 });
         let vote = self.founder_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
         bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
-        bytes.extend(postcard::to_stdvec(&self.zone).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&(&self.zone, self.knows_history)).unwrap_or_default());
         bytes.into()
     }
 
@@ -83,8 +86,8 @@ impl Card {
             Ok((vote, newer)) => (Some(vote), newer),
             Err(_) => (None, newer.strip_prefix(&NO_VOTE).unwrap_or_default()),
         };
-        let zone = postcard::take_from_bytes(newer).map(|(zone, _)| zone).unwrap_or_default();
-        Some(Self { knows_ring, founder_vote, zone, ..card })
+        let (zone, newer) = postcard::take_from_bytes(newer).unwrap_or_default();
+        Some(Self { knows_ring, founder_vote, zone, knows_history: newer.first() == Some(&1), ..card })
     }
 }
 
@@ -171,6 +174,7 @@ mod tests {
             cluster_id: Some(Uuid::from_u128(7)),
             priority: -3,
             knows_ring: true,
+            knows_history: true,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
@@ -209,6 +213,7 @@ mod tests {
             cluster_id: Some(Uuid::from_u128(7)),
             priority: i32::MIN,
             knows_ring: true,
+            knows_history: true,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };

@@ -65,7 +65,7 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
 }
 
 fn writes() -> Vec<Write> {
-    let delete = Operation::DeletePrefix { prefix: "a/".into() };
+    let delete = Operation::DeletePrefix("a/".into());
     vec![delete.into(); 2]
 }
 

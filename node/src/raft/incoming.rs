@@ -83,6 +83,7 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
             Answer::Election
         }
         Call::ReadIndex => Answer::ReadIndex(this.reads.confirm_here().await),
+        Call::Lease(call) => Answer::Lease(this.leases.answer(call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.leads() {
                 return Answer::Write(Err(Refusal::NotLeader(this.view.leader())));

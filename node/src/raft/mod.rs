@@ -24,6 +24,7 @@ mod held;
 mod incoming;
 mod intake;
 mod leadership;
+mod leases;
 mod log_store;
 mod majority;
 pub mod membership;
@@ -69,6 +70,8 @@ use crate::peers::rpc::RpcClient;
 use crate::storage::{OpenError, Storage};
 use full_disks::FullDisks;
 use leadership::Contact;
+pub use leases::LeaseTime;
+pub(crate) use leases::{LeaseCall, Leases};
 pub(crate) use proposer::Proposer;
 pub(crate) use read_index::{Point, ReadIndex};
 use transfer::Transfer;
@@ -123,6 +126,8 @@ pub struct Replication {
     pub(crate) proposer: Proposer,
     /// Read indices and proofs of freshness.
     pub(crate) reads: ReadIndex,
+    /// Renewals of leases.
+    pub(crate) leases: Leases,
     name: String,
     storage: Arc<Storage>,
     calls: Calls,
@@ -132,7 +137,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether entries wait for space on the disk before they are applied.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 5],
+    tasks: [AbortOnDropHandle<()>; 6],
 }
 
 impl std::fmt::Debug for Replication {
@@ -216,6 +221,13 @@ impl Replication {
         let progress = storage.state().progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
         let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), progress);
+        let leases = Leases {
+            view: view.clone(),
+            calls: calls.clone(),
+            proposer: proposer.clone(),
+            reads: reads.clone(),
+            state: storage.state().clone(),
+        };
         let requests = Requests {
             view: view.clone(),
             calls: calls.clone(),
@@ -242,6 +254,7 @@ impl Replication {
             tokio::spawn(membership::controller::run(view.clone(), calls.clone())),
             tokio::spawn(eviction::run(transfer.clone())),
             tokio::spawn(guard.clone().run()),
+            tokio::spawn(leases.clone().expire()),
         ];
         Ok(Arc::new(Self {
             view,
@@ -250,6 +263,7 @@ impl Replication {
             peers,
             proposer,
             reads,
+            leases,
             name: options.name,
             storage,
             calls,

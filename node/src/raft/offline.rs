@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::membership::settings;
 use super::types::{Batch, Membership, Node, NodeId, Payload, StoredMembership, Vote};
-use crate::kv::{ClusterOperation, Command, Write};
+use crate::kv::{ClusterOperation, Command, Operation, Write};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};
 
@@ -91,13 +91,12 @@ pub fn look(storage: &Storage) -> io::Result<Found> {
                 Payload::Normal(batch) => {
                     for write in batch.writes.iter() {
                         match &write.command {
+                            Command::Kv(Operation::Compact(_)) => {}
                             Command::Kv(_) => waiting += 1,
                             Command::Cluster(ClusterOperation::Configure { name, .. }) => {
                                 replaced.extend(settings::read_replaced(name));
                             }
-                            Command::Cluster(
-                                ClusterOperation::SkipRevisions { .. } | ClusterOperation::ChangeLayout { .. },
-                            ) => {}
+                            Command::Cluster(_) => {}
                         }
                     }
                 }

@@ -19,7 +19,7 @@ use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Refusal};
-use crate::kv::{Command, Operation, Outcome, Write};
+use crate::kv::{ClusterOperation, Command, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::DiskSpace;
 use crate::storage::state::Progress;
@@ -64,19 +64,6 @@ struct Context {
     stamps: Mutex<Stamps>,
 }
 
-impl Context {
-    /// Whether the leader refuses new values, as far as this node knows. With a majority of full disks, they would wait
-    /// until their deadline and have an unknown outcome.
-    fn refuses_values(&self, leader: Uuid) -> bool {
-        let view = &self.view;
-        let is_full = match leader == view.me() {
-            true => view.disk.borrow().is_full(),
-            false => view.full_disks.is_full(leader),
-        };
-        is_full || view.full_disks.majority_is_full()
-    }
-}
-
 impl Proposer {
     pub(super) fn start(view: Arc<ClusterView>, calls: Calls, progress: watch::Receiver<Progress>) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
@@ -94,7 +81,7 @@ impl Proposer {
     }
 
     /// The same, but only if this node leads.
-    pub(super) async fn propose_here(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
+    pub(crate) async fn propose_here(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
         self.try_until(writes, true, deadline).await
     }
 
@@ -176,7 +163,7 @@ async fn settle(context: Arc<Context>, mut batch: Vec<Job>, permit: OwnedSemapho
         }
     }
     // A leader with a full disk refuses a batch as a whole if it has a new value. Deletes must not be refused with it.
-    if leader.is_some_and(|leader| context.refuses_values(leader)) {
+    if leader.is_some_and(|leader| context.view.refuses_values(leader)) {
         let (values, others) = batch.into_iter().partition(|job| job.writes.iter().any(needs_space));
         let permit = Arc::new(permit);
         tokio::join!(
@@ -190,7 +177,7 @@ async fn settle(context: Arc<Context>, mut batch: Vec<Job>, permit: OwnedSemapho
 
 /// Whether a write is refused on a full disk. Deletes free space, and settings are short.
 fn needs_space(write: &Write) -> bool {
-    matches!(write.command, Command::Kv(Operation::Put { .. }))
+    matches!(&write.command, Command::Kv(operation) if operation.needs_space())
 }
 
 async fn settle_together<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
@@ -251,20 +238,25 @@ async fn submit<P>(
     }
 }
 
-async fn append(context: &Context, writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
+async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
     let is_critical = view.disk.borrow().space == DiskSpace::Critical;
-    if is_critical || (context.refuses_values(view.me()) && writes.iter().any(needs_space)) {
+    if is_critical || (context.view.refuses_values(view.me()) && writes.iter().any(needs_space)) {
         return Err(Refusal::DiskFull);
     }
     let term = view.leadership.borrow().term;
     if !view.has_majority() {
         return Err(Refusal::NoMajority);
     }
-    let applied = context.progress.borrow().stamp_ms;
+    let Progress { stamp_ms: applied, history, .. } = *context.progress.borrow();
+    // The history begins before the first write that comes while all replicas know it.
+    let begins = history.is_none() && view.without_history().is_empty();
+    if begins {
+        writes.insert(0, ClusterOperation::BeginHistory.into());
+    }
     let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, world::wall_clock());
     match view.raft.client_write(Batch::new(stamp_ms, writes)).await {
-        Ok(response) => Ok(response.data.outcomes),
+        Ok(response) => Ok(response.data.outcomes.into_iter().skip(begins.into()).collect()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
         }
@@ -303,7 +295,7 @@ async fn forward(
 
 #[cfg(test)]
 mod tests {
-    use bytes::{Bytes, BytesMut};
+    use bytes::BytesMut;
     use muster_client::api::header::MAX_IDEMPOTENCY_KEY;
     use muster_client::api::key::MAX_KEY;
 
@@ -312,17 +304,13 @@ mod tests {
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
     use crate::flags::LARGEST_VALUE;
-    use crate::kv::{Command, Condition, Idempotency, Operation};
+    use crate::kv::{Command, Condition, Idempotency, Operation, Put};
     use crate::peers::frame;
 
     /// The longest write that a client may send with a value of this length.
     fn write(value: usize) -> Write {
-        let operation = Operation::Put {
-            key: "k".repeat(MAX_KEY),
-            value: Bytes::from(vec![0; value]),
-            content_type: Some("t".repeat(256)),
-            condition: Condition::ModifiedAt(vec![u64::MAX; 64]),
-        };
+        let put = Put { content_type: Some("t".repeat(256).into()), ..Put::new("k".repeat(MAX_KEY), vec![0; value]) };
+        let operation = Operation::Put(put, Condition::ModifiedAt(vec![u64::MAX; 64]));
         Write {
             command: Command::Kv(operation),
             idempotency: Some(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
@@ -363,7 +351,7 @@ mod tests {
             node.view.full_disks.note(id, true);
         }
         node.view.full_disks.count(node.view.me(), false, &node.view.voters());
-        assert!(node.proposer.context.refuses_values(node.view.me()));
+        assert!(node.proposer.context.view.refuses_values(node.view.me()));
         // From now on the engine answers nothing, as if it waited for the majority.
         let (pausing, paused) = oneshot::channel();
         let (resume, resumed) = std::sync::mpsc::channel::<()>();
@@ -377,7 +365,7 @@ mod tests {
         let places = Arc::new(Semaphore::new(1));
         let permit = places.clone().acquire_owned().await.unwrap();
         let (answer, _answered) = oneshot::channel();
-        let delete = Operation::DeletePrefix { prefix: "k".to_owned() }.into();
+        let delete = Operation::DeletePrefix("k".into()).into();
         let batch = vec![Job { answer, ..job(vec![delete]) }];
         let settling = tokio::spawn(settle(node.proposer.context.clone(), batch, permit));
         drop(timeout(DEADLINE, places.acquire()).await.expect("later writes have no place").unwrap());

@@ -382,7 +382,7 @@ mod tests {
 
     fn request(index: u64, bytes: usize) -> AppendEntriesRequest<TypeConfig> {
         let at = |index| log_id(Position { term: 1, index });
-        let write = Operation::DeletePrefix { prefix: "k".repeat(bytes) }.into();
+        let write = Operation::DeletePrefix("k".repeat(bytes).into()).into();
         let payload = Payload::Normal(Batch::new(7, vec![write]));
         AppendEntriesRequest {
             vote: Vote::new(1, NodeId::default()),

@@ -13,7 +13,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use super::types::{
     Applied, Entry, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
-use crate::kv::{Command, Operation, Write};
+use crate::kv::{ClusterOperation, Command, Write};
 use crate::storage::log::Log;
 use crate::storage::snapshot::{SnapshotReader, SnapshotView, StagedSnapshot};
 use crate::storage::state::{self, Change, State, StateError};
@@ -230,7 +230,10 @@ fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
 
 /// Whether a change may take much longer than its size suggests.
 fn is_long(change: &Change) -> bool {
-    let touches_many = |write: &Write| matches!(write.command, Command::Kv(Operation::DeletePrefix { .. }));
+    let touches_many = |write: &Write| match &write.command {
+        Command::Kv(operation) => operation.touches_many(),
+        Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
+    };
     matches!(change, Change::Writes { writes, .. } if writes.iter().any(touches_many))
 }
 

@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn an_entry_survives_its_encoding() {
-        let write = Write::from(Operation::DeletePrefix { prefix: "a/".into() });
+        let write = Write::from(Operation::DeletePrefix("a/".into()));
         let payload = Payload::Normal(Batch::new(7, vec![write.clone(), write]));
         let bytes = postcard::to_stdvec(&payload).unwrap();
         assert_eq!(postcard::from_bytes::<Payload>(&bytes).unwrap(), payload);

@@ -308,6 +308,23 @@ impl ClusterView {
         id == self.me || self.roster.borrow().members.get(&id).is_some_and(alive)
     }
 
+    /// Whether the leader refuses new values, as far as this node knows. With a majority of full disks, they would wait
+    /// until their deadline and have an unknown outcome.
+    pub(crate) fn refuses_values(&self, leader: Uuid) -> bool {
+        let is_full = if leader == self.me { self.disk.borrow().is_full() } else { self.full_disks.is_full(leader) };
+        is_full || self.full_disks.majority_is_full()
+    }
+
+    /// The names of the replicas and live members whose release may not know the history.
+    pub(crate) fn without_history(&self) -> Vec<String> {
+        let roster = self.roster();
+        let is_joining = |entry: &Entry| entry.state.is_live() && entry.card.cluster_id.is_none();
+        let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
+        let all: BTreeSet<Uuid> = self.voters().into_iter().chain(self.learners()).chain(joining).collect();
+        let is_old = |id: &Uuid| *id != self.me && roster.members.get(id).is_none_or(|entry| !entry.card.knows_history);
+        all.into_iter().filter(is_old).map(|id| self.name(id)).collect()
+    }
+
     /// Why a write was refused for want of disk space, for people.
     pub fn why_disk_full(&self) -> String {
         let disk = *self.disk.borrow();

@@ -8,6 +8,7 @@ use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::TypeConfig;
 use crate::kv::{Outcome, Write};
@@ -43,6 +44,8 @@ pub(crate) enum Call {
     Recall,
     /// Reports how far the caller's disk has come.
     Report(DiskReport),
+    /// Asks the leader about a lease. It is sent only after the history has begun.
+    Lease(LeaseCall),
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -57,7 +60,13 @@ impl Request for Call {
 
     fn is_repeatable(&self) -> bool {
         match self {
-            Self::Vote(_) | Self::PreVote(_) | Self::Election(_) | Self::ReadIndex | Self::Ping | Self::Recall => true,
+            Self::Vote(_)
+            | Self::PreVote(_)
+            | Self::Election(_)
+            | Self::ReadIndex
+            | Self::Ping
+            | Self::Recall
+            | Self::Lease(_) => true,
             // Forwarded writes have idempotency keys. But if a peer does not answer, it is mostly because of these.
             Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::Report(_) => false,
         }
@@ -128,6 +137,8 @@ pub(crate) enum Answer {
         /// The answering node's disk is full.
         full: bool,
     },
+    /// To `Lease`; `None`: the lease has ended.
+    Lease(Result<Option<LeaseTime>, Refusal>),
 }
 
 /// Why a write or a read index was refused.

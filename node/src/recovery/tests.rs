@@ -2,10 +2,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::sync::mpsc;
 
-use bytes::Bytes;
-
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Operation};
+use crate::kv::{ClusterOperation, Command, Operation, Put};
 use crate::raft::offline::SKIPPED_REVISIONS;
 use crate::raft::types::{Batch, LogId, Membership, Node, NodeId, Payload, StoredMembership, Vote};
 use crate::storage::Position;
@@ -30,12 +28,7 @@ fn payload(index: u64, me: Uuid) -> Payload {
         let nodes: BTreeMap<NodeId, Node> = ids.iter().map(|id| (*id, Node { name: "n".to_owned() })).collect();
         return Payload::Membership(Membership::new(vec![ids], nodes).unwrap());
     }
-    let operation = Operation::Put {
-        key: format!("k{index}"),
-        value: Bytes::from_static(b"v"),
-        content_type: None,
-        condition: Condition::Always,
-    };
+    let operation = Operation::from(Put::new(format!("k{index}"), "v"));
     Payload::Normal(Batch::new(0, vec![operation.into()]))
 }
 

@@ -52,7 +52,7 @@ use self::ring::{RingMember, RingStore};
 use self::state::{State, StateError};
 
 /// The format of the data dir as a whole.
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;
@@ -129,6 +129,8 @@ pub struct StorageStatus {
     pub log_bytes: u64,
     /// Bytes that the state takes.
     pub state_bytes: u64,
+    /// Bytes that the history takes.
+    pub history_bytes: u64,
     /// Bytes that the log wrote since the start.
     pub log_written: u64,
     /// Bytes that the state wrote since the start.
@@ -372,6 +374,7 @@ impl Storage {
         StorageStatus {
             log_bytes: self.log.bytes(),
             state_bytes: self.state_bytes.load(Ordering::Relaxed),
+            history_bytes: self.state.history_bytes(),
             log_written: self.log.written(),
             state_written: self.state.written(),
             applied_bytes: self.state.applied_bytes(),
@@ -411,10 +414,11 @@ fn maintain(
             let merge = state.merge_bytes();
             disk.update(|measured| measured.merge = merge);
             let now = disk.state();
-            if rounds.next() == Some(0) {
-                // A table needs space. Without it the engine could not be used until it is opened again.
-                let rested = if now.space == DiskSpace::Critical { Ok(()) } else { state.rest(now) };
-                if let Err(error) = rested {
+            let tidies = rounds.next() == Some(0);
+            // Files need space. Without it the engine could not be used until it is opened again.
+            if now.space != DiskSpace::Critical && !state.ran_out_of_space() {
+                let synced = state.sync_history();
+                if tidies && let Err(error) = synced.and_then(|()| state.rest(now)) {
                     ::log::warn!("{error}");
                 }
             }

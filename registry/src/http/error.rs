@@ -23,7 +23,7 @@ pub struct Refusal {
 
 impl Refusal {
     fn new(code: ErrorCode, message: impl fmt::Display, outcome: Option<Outcome>) -> Self {
-        let error = ErrorDetail { code, message: message.to_string(), outcome };
+        let error = ErrorDetail::new(code, message.to_string(), outcome);
         Self { error, standing: None, retry_after: None }
     }
 

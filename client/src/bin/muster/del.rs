@@ -2,6 +2,7 @@
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::Key;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -18,15 +19,16 @@ use crate::output::{self, Format};
   muster del --prefix '' --all          every key in the cluster")]
 pub(crate) struct Del {
     #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
-    key: Option<String>,
+    #[arg(value_parser = crate::key())]
+    key: Option<Key>,
 
     /// Delete only if this revision was the last to write the key; otherwise exit with 4
     #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
     if_revision: Option<u64>,
 
     /// Delete all keys that start with this prefix
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<String>,
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    prefix: Option<Key>,
 
     /// Confirm that an empty prefix is meant, which deletes every key
     #[arg(long)]
@@ -55,14 +57,14 @@ impl Del {
     }
 }
 
-async fn delete_prefix(client: &Client, prefix: Option<String>, all: bool, format: Format) -> Result<(), Failure> {
+async fn delete_prefix(client: &Client, prefix: Option<Key>, all: bool, format: Format) -> Result<(), Failure> {
     let usage = |message: &str| Err(Failure::new(Status::Usage, message));
     let Some(prefix) = prefix else {
         return usage(
             "--all needs an empty prefix; nothing was deleted\nTo delete every key, write `muster del --prefix '' --all`.",
         );
     };
-    let delete = match (prefix.is_empty(), all) {
+    let delete = match (prefix.as_bytes().is_empty(), all) {
         (true, false) => {
             return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
         }

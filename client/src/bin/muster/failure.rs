@@ -1,7 +1,8 @@
 //! The failure of a command: a short message for people, and an exit status for scripts.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 
 use muster_client::Error;
 use muster_client::api::{ErrorCode, Outcome};
@@ -9,7 +10,7 @@ use muster_client::api::{ErrorCode, Outcome};
 /// Why a command failed. The message is empty if standard output has said everything.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    status: Status,
+    status: u8,
     message: String,
 }
 
@@ -28,7 +29,13 @@ pub(crate) enum Status {
 
 impl Failure {
     pub(crate) fn new(status: Status, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self { status: status as u8, message: message.into() }
+    }
+
+    /// Passes on the exit status of another program. After a signal it is 128 plus the signal, as in a shell.
+    pub(crate) fn of_program(ended: ExitStatus, message: impl Into<String>) -> Self {
+        let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
+        Self { status: status as u8, message: message.into() }
     }
 
     /// Says what the command did before it failed.
@@ -38,7 +45,7 @@ impl Failure {
 
     /// Whether the same command line can never succeed.
     pub(crate) fn is_usage(&self) -> bool {
-        self.status == Status::Usage
+        self.status == Status::Usage as u8
     }
 
     #[cfg(test)]
@@ -52,7 +59,7 @@ impl Failure {
             // If standard error is closed, there is no other place for the message.
             let _ = writeln!(io::stderr(), "muster: {}", self.message);
         }
-        ExitCode::from(self.status as u8)
+        ExitCode::from(self.status)
     }
 }
 
@@ -114,6 +121,6 @@ mod tests {
     #[test]
     fn a_closed_output_is_no_failure() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert_eq!((failure.status, failure.message.as_str()), (Status::Done, ""));
+        assert_eq!((failure.status, failure.message.as_str()), (0, ""));
     }
 }

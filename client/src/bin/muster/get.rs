@@ -4,6 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::lease::LeaseId;
 use muster_client::api::quantity::Span;
 use serde::Serialize;
 use uuid::Uuid;
@@ -19,11 +21,17 @@ use crate::output::{self, Format};
   muster get greeting
   muster get backup.tar > backup.tar
   muster get config/mode --linearizable
+  muster get config/mode --revision 41
   muster get greeting -o json | jq .modify_revision
 
 By default, any node answers from its own copy, which may be slightly stale.")]
 pub(crate) struct Get {
-    key: String,
+    #[arg(value_parser = crate::key())]
+    key: Key,
+
+    /// Read the value as it was at this revision
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
 
     /// Have a majority confirm that there is no newer value
     #[arg(long, conflicts_with = "max_staleness")]
@@ -37,7 +45,7 @@ pub(crate) struct Get {
 /// The result as JSON. `value` is in base64; `text` is present if the value is UTF-8.
 #[derive(Serialize)]
 struct Shown<'a> {
-    key: &'a str,
+    key: &'a Key,
     value: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<&'a str>,
@@ -45,6 +53,9 @@ struct Shown<'a> {
     content_type: Option<&'a str>,
     create_revision: u64,
     modify_revision: u64,
+    version: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<LeaseId>,
     /// The node that answered, the revision that it had applied, and how stale that may be (`null` if unknown).
     node: Option<Uuid>,
     revision: u64,
@@ -54,6 +65,9 @@ struct Shown<'a> {
 impl Get {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut get = client.get(self.key.clone());
+        if let Some(revision) = self.revision {
+            get = get.revision(revision);
+        }
         if self.linearizable {
             get = get.linearizable();
         }
@@ -62,9 +76,10 @@ impl Get {
         }
         let Some(entry) = get.await? else {
             let key = output::escaped(self.key.as_bytes());
-            let hint = match self.linearizable {
-                true => "",
-                false => " in this node's copy; use --linearizable to ask the majority",
+            let hint = match (self.revision, self.linearizable) {
+                (Some(revision), _) => format!(" at revision {revision}"),
+                (None, true) => String::new(),
+                (None, false) => " in this node's copy; use --linearizable to ask the majority".to_owned(),
             };
             return Err(Failure::new(Status::NotFound, format!("there is no key {key}{hint}")));
         };
@@ -76,6 +91,8 @@ impl Get {
                 content_type: entry.content_type.as_deref(),
                 create_revision: entry.create_revision,
                 modify_revision: entry.modify_revision,
+                version: entry.version,
+                lease: entry.lease,
                 node: entry.read.node,
                 revision: entry.read.revision,
                 staleness_ms: entry.read.staleness.map(|behind| behind.as_millis()),

@@ -2,11 +2,10 @@
 
 use std::num::NonZeroUsize;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use muster_client::Client;
-use muster_client::api::kv::{Item, MAX_PAGE};
+use muster_client::api::Key;
+use muster_client::api::kv::{Item, MAX_PAGE, Value};
 use muster_client::flags::count;
 use muster_client::http::Entry;
 
@@ -15,7 +14,7 @@ use crate::output::{self, Format};
 
 /// List keys and values, in byte order of the keys
 ///
-/// The client fetches pages of up to 1,000 keys. Each page is a consistent snapshot.
+/// The client fetches pages of up to 1,000 keys. Together they are one consistent snapshot.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster list
@@ -26,8 +25,12 @@ Tables shorten long values. Tables and plain text escape control characters. JSO
 key, with the exact value in base64.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
-    #[arg(default_value = "", hide_default_value = true)]
-    prefix: String,
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// List the keys as they were at this revision
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
 
     /// Omit the values
     #[arg(long)]
@@ -37,7 +40,7 @@ pub(crate) struct List {
     #[arg(long, value_name = "N", value_parser = count::<NonZeroUsize>)]
     limit: Option<NonZeroUsize>,
 
-    /// Have a majority confirm that each page is up to date
+    /// Have a majority confirm that the listing is up to date
     #[arg(long)]
     linearizable: bool,
 }
@@ -46,6 +49,9 @@ impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         let mut pages = client.list(self.prefix).page_size(left.clamp(1, MAX_PAGE));
+        if let Some(revision) = self.revision {
+            pages = pages.revision(revision);
+        }
         if self.keys {
             pages = pages.keys_only();
         }
@@ -70,7 +76,10 @@ fn show(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Res
         Format::Json => page.iter().try_for_each(|entry| {
             output::json(&Item {
                 key: entry.key.clone(),
-                value: (!keys).then(|| STANDARD.encode(&entry.value)),
+                value: (!keys).then(|| Value(entry.value.clone())),
+                content_type: entry.content_type.clone(),
+                version: entry.version,
+                lease: entry.lease,
                 create_revision: entry.create_revision,
                 modify_revision: entry.modify_revision,
             })

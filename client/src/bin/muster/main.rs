@@ -3,6 +3,7 @@
 //! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
 
 mod bench;
+mod compact;
 mod completions;
 mod config;
 mod connect;
@@ -10,10 +11,13 @@ mod del;
 mod doctor;
 mod failure;
 mod get;
+mod history;
 mod keys;
 mod leader;
+mod lease;
 mod leave;
 mod list;
+mod lock;
 mod members;
 mod node;
 mod output;
@@ -23,13 +27,18 @@ mod registry;
 mod ring;
 mod status;
 mod survey;
+mod txn;
 mod up;
 mod wait;
+mod watch;
 
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
+use muster_client::api::Key;
 use muster_client::{flags, logging};
 
 use connect::Connect;
@@ -85,6 +94,12 @@ enum Command {
     #[command(visible_alias = "delete")]
     Del(del::Del),
     List(list::List),
+    Watch(watch::Watch),
+    History(history::History),
+    Txn(txn::Txn),
+    Lease(lease::Lease),
+    Lock(lock::Lock),
+    Compact(compact::Compact),
     Members(members::Members),
     Leader(leader::Leader),
     Status(status::Status),
@@ -102,6 +117,11 @@ enum Command {
     Tied(up::Tied),
     Bench(bench::Bench),
     Completions(completions::Completions),
+}
+
+/// Parses a key or a prefix, which may be any bytes.
+fn key() -> impl TypedValueParser<Value = Key> {
+    OsStringValueParser::new().map(|key| key.into_vec().into())
 }
 
 fn main() -> ExitCode {
@@ -128,6 +148,12 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Get(get) => get.run(&client()?, output).await,
         Command::Del(del) => del.run(&client()?, output).await,
         Command::List(list) => list.run(&client()?, output).await,
+        Command::Watch(watch) => watch.run(&client()?, output).await,
+        Command::History(history) => history.run(&client()?, output).await,
+        Command::Txn(txn) => txn.run(&client()?, output).await,
+        Command::Lease(lease) => lease.run(&client()?, output).await,
+        Command::Lock(lock) => lock.run(&client()?).await,
+        Command::Compact(compact) => compact.run(&client()?, output).await,
         Command::Members(members) => members.run(&client()?, output).await,
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,

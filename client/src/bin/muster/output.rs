@@ -133,9 +133,13 @@ pub(crate) fn cell(value: &[u8]) -> String {
     shown
 }
 
-/// Escapes control characters. Any client can store them, and they could break a table or control the terminal.
+/// Escapes control characters, and bytes that are not UTF-8. They could break a table or control the terminal.
 pub(crate) fn escaped(value: &[u8]) -> String {
-    String::from_utf8_lossy(value).chars().flat_map(printable).collect()
+    let escape = |chunk: std::str::Utf8Chunk<'_>| {
+        let valid: String = chunk.valid().chars().flat_map(printable).collect();
+        format!("{valid}{}", chunk.invalid().escape_ascii())
+    };
+    value.utf8_chunks().map(escape).collect()
 }
 
 /// Escapes a control character, or one that is invisible or changes the direction of text.

@@ -4,6 +4,9 @@ use std::io::{self, IsTerminal, Read, Write};
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::lease::LeaseId;
+use muster_client::api::quantity::Span;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -19,11 +22,13 @@ use crate::output::{self, Format};
   tar c . | muster put backup.tar -
   muster put marker ''                    an empty value
   muster put config/mode green --if-revision 41
-  muster put lock me --if-absent
+  muster put owner me --if-absent
+  muster put sessions/41 alice --ttl 30m
   muster put options -- --verbose         a value that begins with a hyphen")]
 pub(crate) struct Put {
-    /// 1 to 1,024 bytes of UTF-8. Slashes have no special meaning
-    key: String,
+    /// 1 to 1,024 bytes. Slashes have no special meaning
+    #[arg(value_parser = crate::key())]
+    key: Key,
 
     /// The value. If it is absent or `-`, the value is read from standard input
     // Hyphens are not accepted in general: a misspelt condition would become the value of an unconditional write.
@@ -37,6 +42,14 @@ pub(crate) struct Put {
     /// Write only if the key is absent; otherwise exit with 4
     #[arg(long)]
     if_absent: bool,
+
+    /// Delete the key this long after the write, such as 30s
+    #[arg(long, value_name = "DURATION", conflicts_with = "lease")]
+    ttl: Option<Span>,
+
+    /// Delete the key when this lease ends; see `muster lease`
+    #[arg(long, value_name = "ID")]
+    lease: Option<LeaseId>,
 
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
@@ -53,6 +66,12 @@ impl Put {
         }
         if self.if_absent {
             put = put.if_absent();
+        }
+        if let Some(Span(ttl)) = self.ttl {
+            put = put.ttl(ttl);
+        }
+        if let Some(lease) = self.lease {
+            put = put.lease(lease);
         }
         if let Some(content_type) = self.content_type {
             put = put.content_type(content_type);

@@ -116,7 +116,7 @@ impl Condition {
                 let member = node::resolve(node, &members)?;
                 (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
             }
-            Self::Key(key, wanted) => match client.get(key.as_str()).linearizable().await? {
+            Self::Key(key, wanted) => match client.get(key).linearizable().await? {
                 Some(entry) => {
                     let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
                     (holds, format!("the value of {key} is {}", output::cell(&entry.value)))

@@ -6,18 +6,24 @@ use actix_web::HttpResponse;
 use actix_web::body::MessageBody;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
 use muster_client::api::header as muster;
+use muster_client::api::kv::{self, Item, Value};
+use muster_client::api::watch::{Event, EventKind};
 use muster_listener::{Outgoing, TooMuchUnread};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::kv::Reading;
+use crate::kv::{Page, Reading, Versioned};
 
 /// `Muster-Node`.
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
 const LEADER: HeaderName = HeaderName::from_static(muster::LEADER);
 const REVISION: HeaderName = HeaderName::from_static(muster::REVISION);
 const CREATE_REVISION: HeaderName = HeaderName::from_static(muster::CREATE_REVISION);
+const KEY_VERSION: HeaderName = HeaderName::from_static(muster::KEY_VERSION);
+const LEASE: HeaderName = HeaderName::from_static(muster::LEASE);
+pub(super) const OLDEST_REVISION: HeaderName = HeaderName::from_static(muster::OLDEST_REVISION);
 const STALENESS_MS: HeaderName = HeaderName::from_static(muster::STALENESS_MS);
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -64,9 +70,43 @@ pub(super) fn id(id: Uuid) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""))
 }
 
-/// Sets `Muster-Create-Revision`.
-pub(super) fn create_revision(headers: &mut HeaderMap, revision: u64) {
-    headers.insert(CREATE_REVISION, HeaderValue::from(revision));
+/// Sets `ETag`, `Muster-Create-Revision`, `Muster-Key-Version` and `Muster-Lease`.
+pub(super) fn tags(headers: &mut HeaderMap, found: &Versioned) {
+    headers.insert(header::ETAG, etag(found.modify_revision));
+    headers.insert(CREATE_REVISION, HeaderValue::from(found.create_revision));
+    headers.insert(KEY_VERSION, HeaderValue::from(found.version));
+    if let Some(Ok(lease)) = found.lease.map(|lease| lease.to_string().try_into()) {
+        headers.insert(LEASE, lease);
+    }
+}
+
+/// A key with its value, for JSON.
+pub(super) fn item(key: &Bytes, found: &Versioned) -> Item {
+    Item {
+        key: key.clone().into(),
+        value: Some(Value(found.value.clone())),
+        content_type: found.content_type.as_ref().map(|text| String::from_utf8_lossy(text).into_owned()),
+        create_revision: found.create_revision,
+        modify_revision: found.modify_revision,
+        version: found.version,
+        lease: found.lease,
+    }
+}
+
+/// A page, for JSON.
+pub(super) fn page(page: &Page, keys_only: bool) -> kv::Page {
+    let items = page.items.iter().map(|(key, found)| item(key, found));
+    let items = items.map(|item| Item { value: item.value.filter(|_| !keys_only), ..item });
+    kv::Page { revision: page.revision, items: items.collect(), next: page.next().map(Into::into) }
+}
+
+/// The change of a key at a revision, for JSON. `current` is `None` after a delete.
+pub(super) fn event(key: &Bytes, revision: u64, current: Option<&Versioned>, previous: Option<&Versioned>) -> Event {
+    let (kind, now) = match current {
+        Some(found) => (EventKind::Put, item(key, found)),
+        None => (EventKind::Delete, Item { key: key.clone().into(), modify_revision: revision, ..Item::default() }),
+    };
+    Event { kind, item: now, previous: previous.map(|found| item(key, found)) }
 }
 
 /// Sets `Muster-Revision`.

@@ -7,10 +7,14 @@ use actix_web::http::header::{self, HeaderMap};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
 use super::state::AppState;
 use crate::api::admission::Share;
+
+/// 4 KiB suffice for a JSON body with a few short fields.
+pub(super) const SHORT: usize = 4 << 10;
 
 /// Ten seconds for a short body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +56,23 @@ pub(super) async fn read<'a>(
     aside.back()?;
     app.metrics.received(body.len());
     Ok((body, share))
+}
+
+/// Reads a JSON body like [`read`]. An empty one is `{}`.
+pub(super) async fn json<'a, T: DeserializeOwned>(
+    app: &'a AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    limit: usize,
+) -> Result<(T, Share<'a>), ApiError> {
+    let (bytes, share) = read(app, request, payload, limit).await?;
+    let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });
+    Ok((parsed.map_err(not_the_json)?, share))
+}
+
+/// The error for a body that does not parse. The message may quote the body, so it is cut.
+pub(super) fn not_the_json(error: serde_json::Error) -> ApiError {
+    ApiError::bad_request(format!("the body is not the JSON of this call: {:.300}", error.to_string()))
 }
 
 /// Refuses headers by which the body is not the value itself. Of a `Transfer-Encoding`, actix takes only `chunked`.

@@ -13,9 +13,6 @@ use super::query::Query;
 use super::state::AppState;
 use super::{answer, body};
 
-/// 4 KiB: the longest body here is an object with one short text.
-const MAX_BODY: usize = 4 << 10;
-
 /// `PUT /cluster/config/{name}`.
 pub(super) async fn set_config(
     app: &AppState,
@@ -83,14 +80,11 @@ async fn json<T: DeserializeOwned>(
     payload: Payload,
     known: &[&str],
 ) -> Result<T, ApiError> {
-    let (bytes, _share) = body::read(app, request, payload, MAX_BODY).await?;
-    let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
-    let refuse =
-        |error: serde_json::Error| ApiError::bad_request(format!("the body is not the JSON of this call: {error}"));
-    let object: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(text).map_err(refuse)?;
+    let (object, _share): (serde_json::Map<String, serde_json::Value>, _) =
+        body::json(app, request, payload, body::SHORT).await?;
     if let Some(unknown) = object.keys().find(|name| !known.contains(&name.as_str())) {
         let shown: String = unknown.chars().take(64).collect();
         return Err(ApiError::bad_request(format!("the body of this call has no field `{shown}`")));
     }
-    serde_json::from_value(object.into()).map_err(refuse)
+    serde_json::from_value(object.into()).map_err(body::not_the_json)
 }

@@ -56,6 +56,22 @@ pub(super) fn of_read(headers: &HeaderMap) -> Result<OfRead, ApiError> {
 }
 
 impl OfRead {
+    /// Whether the client has the key at this modify revision. Without `If-None-Match` it knows only an absent key.
+    pub(super) fn is_known(&self, current: Option<u64>) -> bool {
+        match self.if_none_match {
+            Some(_) => self.judge(current) == Verdict::NotModified,
+            None => current.is_none(),
+        }
+    }
+
+    /// The highest revision in `If-None-Match`, or 0.
+    pub(super) fn newest_known(&self) -> u64 {
+        match &self.if_none_match {
+            Some(Tags::Revisions(revisions)) => revisions.iter().copied().max().unwrap_or(0),
+            Some(Tags::Any) | None => 0,
+        }
+    }
+
     /// Compares the conditions with a key's modify revision, in the order of RFC 9110, section 13.2.2.
     pub(super) fn judge(&self, current: Option<u64>) -> Verdict {
         let listed = |tags: &Tags| match (tags, current) {

@@ -9,12 +9,12 @@ use log::error;
 use muster_client::api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_client::api::key::KeyError;
 use muster_client::api::quantity::Size;
-use muster_listener::TooMuchUnread;
+use muster_listener::{TooManyStreams, TooMuchUnread};
 
 use super::answer;
 use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
-use crate::kv::service::{ReadError, WriteError};
+use crate::kv::{ReadError, Rejection, WriteError};
 use crate::ring::RingError;
 
 /// One second: an election takes less, and so does a full queue.
@@ -28,6 +28,7 @@ pub(super) struct ApiError {
     outcome: Option<Outcome>,
     /// The key's modify revision, for the `ETag` of a failed condition.
     current: Option<u64>,
+    oldest_revision: Option<u64>,
     allow: Option<&'static str>,
     /// For the log, never for the client.
     cause: Option<String>,
@@ -36,7 +37,7 @@ pub(super) struct ApiError {
 impl ApiError {
     pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { code, message, outcome: None, current: None, allow: None, cause: None }
+        Self { code, message, outcome: None, current: None, oldest_revision: None, allow: None, cause: None }
     }
 
     /// The request is malformed, so sending it again does not help.
@@ -120,14 +121,19 @@ impl ApiError {
         StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    /// The response to the client. Logs the cause.
-    pub(super) fn into_response(self) -> HttpResponse {
+    /// The body for the client. Logs the cause.
+    pub(super) fn body(&self) -> ErrorBody {
         if let Some(cause) = &self.cause {
             error!("{cause}");
         }
+        let Self { code, outcome, oldest_revision, .. } = *self;
+        ErrorBody { error: ErrorDetail { code, message: self.message.clone(), outcome, oldest_revision } }
+    }
+
+    /// The response to the client. Logs the cause.
+    pub(super) fn into_response(self) -> HttpResponse {
         let status = self.status();
-        let detail = ErrorDetail { code: self.code, message: self.message, outcome: self.outcome };
-        let mut response = answer::json(status, &ErrorBody { error: detail });
+        let mut response = answer::json(status, &self.body());
         let headers = response.headers_mut();
         if let Some(allow) = self.allow {
             headers.insert(header::ALLOW, HeaderValue::from_static(allow));
@@ -155,6 +161,24 @@ impl From<TooMuchUnread> for ApiError {
     }
 }
 
+impl From<TooManyStreams> for ApiError {
+    fn from(_: TooManyStreams) -> Self {
+        Self::new(ErrorCode::Overloaded, "this node has too many watches; use another one, or raise its `ulimit -n`")
+    }
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let (code, oldest_revision) = match rejection {
+            Rejection::NoLease(_) | Rejection::NoKey => (ErrorCode::NotFound, None),
+            Rejection::LeaseExists(_) => (ErrorCode::Conflict, None),
+            Rejection::Compacted { oldest } => (ErrorCode::Compacted, Some(oldest)),
+            Rejection::Future { .. } | Rejection::TooManyKeys => (ErrorCode::BadRequest, None),
+        };
+        Self { oldest_revision, ..Self::new(code, rejection.to_string()) }
+    }
+}
+
 impl From<KeyError> for ApiError {
     fn from(error: KeyError) -> Self {
         match error {
@@ -171,6 +195,13 @@ impl From<WriteError> for ApiError {
         let message = error.to_string();
         let code = match error {
             WriteError::ConditionFailed { current } => return Self::condition_failed(current),
+            WriteError::Rejected(rejection) => return Self { message, ..rejection.into() },
+            WriteError::Read(error) => return error.into(),
+            WriteError::NoResults(_, error @ ReadError::Storage(_)) => return error.into(),
+            // It must not count as not applied.
+            WriteError::NoResults(_, error) => {
+                return Self { message, outcome: Some(Outcome::Unknown), ..error.into() };
+            }
             WriteError::IdempotencyMismatch => ErrorCode::IdempotencyMismatch,
             WriteError::NoLeader(_) => ErrorCode::NoLeader,
             WriteError::Unknown => ErrorCode::Timeout,
@@ -217,6 +248,8 @@ impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
         let message = error.to_string();
         match error {
+            ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
             ReadError::Overloaded => Self::new(ErrorCode::Overloaded, message),
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),

@@ -19,7 +19,7 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.clone());
             let _ = (condition::of_read(&headers), condition::of_write(&headers));
-            let delete = Operation::Delete { key: "key".into(), condition: Condition::default() };
+            let delete = Operation::Delete("key".into(), Condition::default());
             let _: Result<_, _> = idempotency::of(&headers, None, &delete);
         }
     }

@@ -10,7 +10,7 @@ use muster_client::api::session::{PARAMETER, WriteId, WriteIdError};
 use super::error::ApiError;
 use super::query::Query;
 use crate::kv::session::to_idempotency;
-use crate::kv::{Condition, Idempotency, Operation};
+use crate::kv::{Command, Condition, Idempotency, Lifetime, Operation, Put};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 /// Every node keeps the outcomes of writes that are not settled in memory. A client with 65,536 of them has a defect.
@@ -60,27 +60,29 @@ pub(super) fn key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 fn digest(operation: &Operation) -> u64 {
     let mut rest = Hasher::new();
     let mut of_value = Hasher::new();
-    let mut text = |text: &str| {
+    let mut text = |text: &[u8]| {
         rest.update(&(text.len() as u64).to_le_bytes());
-        rest.update(text.as_bytes());
+        rest.update(text);
     };
     match operation {
-        Operation::Put { key, value, content_type, condition } => {
-            text("put");
+        Operation::Put(Put { key, value: Some(value), content_type, lifetime: Lifetime::Unlimited }, condition) => {
+            text(b"put");
             text(key);
             text(content_type.as_deref().unwrap_or_default());
-            text(&describe(condition));
+            text(describe(condition).as_bytes());
             of_value.update(value);
         }
-        Operation::Delete { key, condition } => {
-            text("delete");
+        Operation::Delete(key, condition) => {
+            text(b"delete");
             text(key);
-            text(&describe(condition));
+            text(describe(condition).as_bytes());
         }
-        Operation::DeletePrefix { prefix } => {
-            text("delete prefix");
+        Operation::DeletePrefix(prefix) => {
+            text(b"delete prefix");
             text(prefix);
         }
+        // The encoding in the log never changes either.
+        newer => text(&postcard::to_stdvec(&Command::Kv(newer.clone())).unwrap_or_default()),
     }
     u64::from(rest.finalize()) << 32 | u64::from(of_value.finalize())
 }
@@ -103,11 +105,9 @@ fn describe(condition: &Condition) -> String {
 mod tests {
     use super::*;
     use actix_web::http::header::HeaderValue;
-    use bytes::Bytes;
 
-    fn put(key: &str, value: &'static str, condition: Condition) -> Operation {
-        let value = Bytes::from_static(value.as_bytes());
-        Operation::Put { key: key.to_owned(), value, content_type: None, condition }
+    fn put(key: &'static str, value: &'static str, condition: Condition) -> Operation {
+        Operation::Put(Put::new(key, value), condition)
     }
 
     #[test]
@@ -119,8 +119,10 @@ mod tests {
             put("k", "v", Condition::Absent),
             put("k", "v", Condition::ModifiedAt(vec![5])),
             put("k", "v", Condition::NotModifiedAt(vec![5])),
-            Operation::Delete { key: "k".to_owned(), condition: Condition::Always },
-            Operation::DeletePrefix { prefix: "k".to_owned() },
+            Operation::Delete("k".into(), Condition::Always),
+            Put { lifetime: Lifetime::Ttl(1_000), ..Put::new("k", "v") }.into(),
+            Put { lifetime: Lifetime::Ttl(2_000), ..Put::new("k", "v") }.into(),
+            Operation::DeletePrefix("k".into()),
         ]
         .map(|operation| digest(&operation));
         let distinct: std::collections::BTreeSet<u64> = digests.into_iter().collect();

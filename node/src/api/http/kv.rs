@@ -1,4 +1,4 @@
-//! `/kv/{key}` and `/kv`: translates between HTTP and the keyspace.
+//! `/kv/{key}`, `/kv`, `/history/{key}` and `/compact`: translates between HTTP and the keyspace.
 
 use std::time::Duration;
 
@@ -6,19 +6,22 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use muster_client::api::Key;
-use muster_client::api::kv::{DeleteAnswer, Item, Page, PrefixDeleteAnswer, PutAnswer};
+use muster_client::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use muster_client::api::session::WriteId;
+use muster_client::api::watch::History;
+use tokio::time::{Instant, timeout_at};
 
-use super::condition::{self, Verdict};
+use super::condition::{self, OfRead, Verdict};
 use super::error::ApiError;
 use super::query::Query;
 use super::state::AppState;
-use super::{answer, body, idempotency};
+use super::{answer, body, idempotency, lease};
 use crate::api::admission::Aside;
-use crate::kv::{Freshness, Operation, PageQuery, Versioned, Written};
+use crate::kv::{
+    Freshness, Idempotency, Keys, Operation, PageQuery, Put, ReadError, Reading, Rejection, Versioned, WriteError,
+    Written,
+};
 
 /// 256: longer than any registered media type with its parameters. It is stored with every value.
 const MAX_CONTENT_TYPE: usize = 256;
@@ -32,12 +35,17 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
     let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
+    let (revision, wait, timeout) = (query.number("revision")?, query.wait("wait")?, query.timeout()?);
     query.finish()?;
     let conditions = condition::of_read(request.headers())?;
-    let aside = aside(app, freshness)?;
-    let reading = app.keyspace.get(key.as_str(), freshness, timeout).await?;
-    drop(aside);
+    let reading = match (revision, wait) {
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
+        (None, Some(wait)) => Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?,
+        (_, None) => {
+            let _aside = aside(app, freshness)?;
+            app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
+        }
+    };
     let current = reading.data.as_ref().map(|found| found.modify_revision);
     let mut response = match (conditions.judge(current), &reading.data) {
         (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
@@ -49,6 +57,39 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     Ok(response)
 }
 
+/// Reads a key once it differs from the client's copy, or after `wait`. Without `If-None-Match`, the client has none.
+async fn long_poll(
+    app: &AppState,
+    key: &Key,
+    conditions: &OfRead,
+    freshness: Freshness,
+    wait: Duration,
+    timeout: Duration,
+) -> Result<Reading<Option<Versioned>>, ApiError> {
+    let (until, _aside) = (Instant::now() + wait, app.admission.await_others()?);
+    // A node that is behind the client must not report its older value as a change.
+    app.keyspace.catch_up(conditions.newest_known(), Instant::now() + timeout).await?;
+    let mut is_over = false;
+    loop {
+        let reading = app.keyspace.get(key.as_bytes(), None, freshness, timeout).await?;
+        if is_over || !conditions.is_known(reading.data.as_ref().map(|found| found.modify_revision)) {
+            return Ok(reading);
+        }
+        let watcher = app.keyspace.watch(
+            Keys::One(key.clone().into()),
+            Some(reading.revision + 1),
+            Freshness::default(),
+            timeout,
+        );
+        let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
+        match tokio::select! { changed = change => changed, stopping = app.keyspace.stopped() => Err(stopping) } {
+            Ok(None) => is_over = true,
+            Ok(Some(_)) | Err(ReadError::Rejected(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
 /// A value as it was written. It may come from anyone, so a browser must neither guess its type nor run it.
 fn value(app: &AppState, found: &Versioned) -> Result<HttpResponse, ApiError> {
     let mut response = HttpResponse::Ok().body(app.outgoing.body(found.value.clone())?);
@@ -57,17 +98,15 @@ fn value(app: &AppState, found: &Versioned) -> Result<HttpResponse, ApiError> {
 }
 
 /// The headers of a value, with the `Content-Type` of its write.
-pub(super) fn value_headers(headers: &mut HeaderMap, content_type: Option<&str>) {
-    let kept = content_type.and_then(|text| HeaderValue::from_str(text).ok());
+pub(super) fn value_headers(headers: &mut HeaderMap, content_type: Option<&[u8]>) {
+    let kept = content_type.and_then(|text| HeaderValue::from_bytes(text).ok());
     headers.insert(header::CONTENT_TYPE, kept.unwrap_or(OCTETS));
     headers.insert(CONTENT_TYPE_OPTIONS, NOSNIFF);
     headers.insert(header::CONTENT_SECURITY_POLICY, SANDBOX);
 }
 
 fn with_tags(mut response: HttpResponse, found: &Versioned) -> HttpResponse {
-    let headers = response.headers_mut();
-    headers.insert(header::ETAG, answer::etag(found.modify_revision));
-    answer::create_revision(headers, found.create_revision);
+    answer::tags(response.headers_mut(), found);
     response
 }
 
@@ -79,27 +118,32 @@ pub(super) async fn put(
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
-    let options = Options::only(request)?;
+    let mut query = Query::parse(request.query_string())?;
+    let options = Options::take(&mut query)?;
+    let lifetime = lease::lifetime(query.duration("ttl")?, query.text("lease").map(|id| lease::id(&id)).transpose()?)?;
+    query.finish()?;
     let condition = condition::of_write(request.headers())?;
-    let content_type = content_type(request)?;
+    let content_type = content_type(request)?.map(Into::into);
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.max_value_size).await?;
-    let name = key.to_string();
-    let operation = Operation::Put { key: key.into(), value, content_type, condition };
+    let operation = Operation::Put(Put { content_type, lifetime, ..Put::new(key.clone(), value) }, condition);
     let Written { revision, existed } = write(app, request, operation, options).await?;
     let created = existed == 0;
     let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = answer::json(status, &PutAnswer { key: name, revision, created });
+    let mut response = answer::json(status, &PutAnswer { key, revision, created });
     response.headers_mut().insert(header::ETAG, answer::etag(revision));
     answer::revision(response.headers_mut(), revision);
     Ok(response)
 }
 
 pub(super) fn content_type(request: &HttpRequest) -> Result<Option<String>, ApiError> {
-    let Some(given) = request.headers().get(header::CONTENT_TYPE) else { return Ok(None) };
-    match given.to_str() {
-        Ok(text) if text.len() <= MAX_CONTENT_TYPE => Ok(Some(text.to_owned())),
-        _ => Err(ApiError::bad_request(format!(
+    request.headers().get(header::CONTENT_TYPE).map(|given| checked_content_type(given.as_bytes())).transpose()
+}
+
+pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
+    match given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
+        true => Ok(String::from_utf8_lossy(given).into_owned()),
+        false => Err(ApiError::bad_request(format!(
             "Content-Type must be up to {MAX_CONTENT_TYPE} bytes of visible ASCII text"
         ))),
     }
@@ -110,10 +154,9 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
     let key = Key::from_path(raw_key)?;
     let options = Options::only(request)?;
     let condition = condition::of_write(request.headers())?;
-    let name = key.to_string();
-    let operation = Operation::Delete { key: key.into(), condition };
+    let operation = Operation::Delete(key.clone().into(), condition);
     let Written { revision, existed } = write(app, request, operation, options).await?;
-    let mut response = answer::json(StatusCode::OK, &DeleteAnswer { key: name, revision, existed: existed > 0 });
+    let mut response = answer::json(StatusCode::OK, &DeleteAnswer { key, revision, existed: existed > 0 });
     answer::revision(response.headers_mut(), revision);
     Ok(response)
 }
@@ -121,39 +164,63 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
 /// `GET` and `HEAD /kv`.
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let limit = query.page()?;
+    let keys_only = query.flag("keys_only")?;
     let wanted = PageQuery {
-        prefix: query.text("prefix").unwrap_or_default().into_owned(),
-        start_after: query.text("start_after").map(|key| key.into_owned()),
-        limit,
-        keys_only: query.flag("keys_only")?,
+        keys: Keys::Prefix(query.key("prefix")?.unwrap_or_default().into()),
+        start_after: query.key("start_after")?.map(Into::into),
+        limit: query.page()?,
+        keys_only,
+        revision: query.number("revision")?,
     };
-    let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
+    let (freshness, timeout) = (query.freshness()?, query.timeout()?);
+    query.finish()?;
+    // Taken first: a page from before the history began cannot be continued at its revision.
+    let history = app.keyspace.history();
+    let aside = aside(app, freshness)?;
+    let reading = app.keyspace.list(wanted, freshness, timeout).await?;
+    drop(aside);
+    // Checked before the page is encoded, which costs many times as much as reading it.
+    app.outgoing.has_room(reading.data.size() / 3 * 4)?;
+    let mut response = answer::ok(&answer::page(&reading.data, keys_only));
+    answer::quality(response.headers_mut(), &reading);
+    if let Some(history) = history {
+        response.headers_mut().insert(answer::OLDEST_REVISION, history.oldest_revision().into());
+    }
+    Ok(answer::counted(response, &app.outgoing)?)
+}
+
+/// `GET` and `HEAD /history/{key}`.
+pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+    let key: bytes::Bytes = Key::from_path(raw_key)?.into();
+    let mut query = Query::parse(request.query_string())?;
+    let (page, freshness, timeout) = ((query.number("revision")?, query.page()?), query.freshness()?, query.timeout()?);
     query.finish()?;
     let aside = aside(app, freshness)?;
-    let mut reading = app.keyspace.list(&wanted, freshness, timeout).await?;
+    let reading = app.keyspace.versions(key.clone(), page, freshness, timeout).await?;
     drop(aside);
-    let page = std::mem::take(&mut reading.data);
-    // Checked before the page is encoded, which costs many times as much as reading it.
-    let values = page.items.iter().map(|(_, found)| if wanted.keys_only { 0 } else { found.value.len() });
-    app.outgoing.has_room(values.sum::<usize>() / 3 * 4)?;
-    let next = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
-    let items = page.items.into_iter().map(|(key, found)| Item {
-        key,
-        value: (!wanted.keys_only).then(|| STANDARD.encode(&found.value)),
-        create_revision: found.create_revision,
-        modify_revision: found.modify_revision,
-    });
-    let answered = Page { revision: reading.revision, items: items.collect(), next };
-    let mut response = answer::json(StatusCode::OK, &answered);
-    drop(answered);
+    let (versions, more) = &reading.data;
+    let events =
+        versions.iter().map(|(revision, found)| answer::event(&key, *revision, found.as_ref(), None)).collect();
+    let next = versions.last().filter(|_| *more).map(|(revision, _)| revision - 1);
+    let mut response = answer::ok(&History { events, next });
     answer::quality(response.headers_mut(), &reading);
     Ok(answer::counted(response, &app.outgoing)?)
 }
 
+/// `POST /compact`.
+pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::only_timeout(request)?;
+    let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
+    let oldest_revision = match app.keyspace.compact(revision, timeout).await {
+        Ok(()) => revision,
+        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
+        Err(error) => return Err(error.into()),
+    };
+    Ok(answer::ok(&Compacted { oldest_revision }))
+}
+
 /// Sets a read aside that waits for a later revision. It may wait for a minute, and takes no other request's place.
-fn aside(app: &AppState, freshness: Freshness) -> Result<Option<Aside<'_>>, ApiError> {
+pub(super) fn aside(app: &AppState, freshness: Freshness) -> Result<Option<Aside<'_>>, ApiError> {
     match freshness.min_revision {
         Some(revision) if revision > app.keyspace.revision() => Ok(Some(app.admission.await_others()?)),
         _ => Ok(None),
@@ -163,7 +230,7 @@ fn aside(app: &AppState, freshness: Freshness) -> Result<Option<Aside<'_>>, ApiE
 /// `DELETE /kv?prefix=P`.
 pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let prefix = query.text("prefix").unwrap_or_default().into_owned();
+    let prefix = query.key("prefix")?.unwrap_or_default();
     let all = query.flag("all")?;
     let options = Options::take(&mut query)?;
     query.finish()?;
@@ -172,19 +239,25 @@ pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Resu
             return Err(ApiError::bad_request(format!("{header} cannot be combined with a prefix")));
         }
     }
-    if prefix.is_empty() && !all {
-        let message = "an empty prefix deletes every key; add all=true if you mean that. Nothing was deleted";
-        return Err(ApiError::bad_request(message));
-    }
-    let Written { revision, existed } = write(app, request, Operation::DeletePrefix { prefix }, options).await?;
+    let operation = Operation::DeletePrefix(checked_prefix(prefix, all)?);
+    let Written { revision, existed } = write(app, request, operation, options).await?;
     let mut response = answer::json(StatusCode::OK, &PrefixDeleteAnswer { revision, deleted: existed });
     answer::revision(response.headers_mut(), revision);
     Ok(response)
 }
 
+/// Checks the prefix of a delete.
+pub(super) fn checked_prefix(prefix: Key, all: bool) -> Result<bytes::Bytes, ApiError> {
+    if prefix.as_bytes().is_empty() && !all {
+        let message = "an empty prefix deletes every key; add all=true if you mean that. Nothing was deleted";
+        return Err(ApiError::bad_request(message));
+    }
+    Ok(prefix.into())
+}
+
 /// The query parameters that every write has.
-struct Options {
-    timeout: Duration,
+pub(super) struct Options {
+    pub(super) timeout: Duration,
     session: Option<WriteId>,
 }
 
@@ -194,20 +267,25 @@ impl Options {
     }
 
     /// For a request without other parameters.
-    fn only(request: &HttpRequest) -> Result<Self, ApiError> {
+    pub(super) fn only(request: &HttpRequest) -> Result<Self, ApiError> {
         let mut query = Query::parse(request.query_string())?;
         let options = Self::take(&mut query)?;
         query.finish()?;
         Ok(options)
     }
+
+    /// The mark by which the cluster recognises a retry.
+    pub(super) fn mark(&self, request: &HttpRequest, operation: &Operation) -> Result<Option<Idempotency>, ApiError> {
+        idempotency::of(request.headers(), self.session, operation)
+    }
 }
 
-async fn write(
+pub(super) async fn write(
     app: &AppState,
     request: &HttpRequest,
     operation: Operation,
     options: Options,
 ) -> Result<Written, ApiError> {
-    let idempotency = idempotency::of(request.headers(), options.session, &operation)?;
+    let idempotency = options.mark(request, &operation)?;
     Ok(app.keyspace.write(operation, idempotency, options.timeout).await?)
 }

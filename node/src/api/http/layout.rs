@@ -22,7 +22,7 @@ use crate::ring::RingError;
 /// `GET` and `HEAD /cluster/ring`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let key = query.text("key").map(|key| Key::new(key.as_ref())).transpose()?;
+    let key = query.ring_key("key")?.map(Key::new).transpose()?;
     let show = query.text("show");
     query.finish()?;
     match (key, show.as_deref()) {
@@ -51,7 +51,7 @@ pub(super) async fn forget(
 async fn owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
     let layout = app.ring.layout();
     let name = |node: &NodeNumber| layout.name(*node);
-    let bytes = key.as_str().as_bytes();
+    let bytes = key.as_bytes();
     let at = layout.slot_of(layout.hash(bytes));
     let Some(slot) = layout.slots.get(at) else {
         let why = "the ring does not exist yet; the first request for a key in /d creates it";

@@ -7,6 +7,7 @@
 //! Requests are routed by their raw path. actix would decode it first, but here `a%2Fb`, `a//b` and `a/../b` are three
 //! keys. No handler knows about replication or storage.
 
+mod activity;
 mod answer;
 mod body;
 mod cluster;
@@ -19,13 +20,17 @@ mod health;
 mod idempotency;
 mod kv;
 mod layout;
+mod lease;
 mod metrics;
 mod openapi;
 mod query;
 mod ring;
 pub(crate) mod server;
 mod state;
+mod txn;
+mod watch;
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use actix_web::http::Method;
@@ -41,6 +46,14 @@ pub(crate) use state::AppState;
 enum Route {
     Key,
     Keys,
+    History,
+    Watch,
+    Txn,
+    Compact,
+    Leases,
+    Lease,
+    Renew,
+    Lock,
     RingKeys,
     RingKey,
     Ring,
@@ -48,6 +61,7 @@ enum Route {
     State,
     Leader,
     Status,
+    Activity,
     Config,
     ConfigValue,
     Transfer,
@@ -61,13 +75,21 @@ enum Route {
     Dashboard,
 }
 
-/// The methods of a call that only reads. Of these, only `/cluster/ring` has query parameters.
+/// The methods of a call that only reads.
 const READS: &str = "GET, HEAD";
 
 /// Every call, with its path as in `openapi.json` and its methods as in `Allow`.
-const ROUTES: [(Route, &str, &str); 20] = [
+const ROUTES: [(Route, &str, &str); 29] = [
     (Route::Key, "/kv/{key}", "GET, HEAD, PUT, POST, DELETE"),
     (Route::Keys, "/kv", "GET, HEAD, DELETE"),
+    (Route::History, "/history/{key}", READS),
+    (Route::Watch, "/watch", "GET"),
+    (Route::Txn, "/txn", "POST"),
+    (Route::Compact, "/compact", "POST"),
+    (Route::Leases, "/leases", "POST"),
+    (Route::Lease, "/leases/{id}", "GET, HEAD, DELETE"),
+    (Route::Renew, "/leases/{id}/renew", "POST"),
+    (Route::Lock, "/locks/{name}", "GET, HEAD, POST, DELETE"),
     (Route::RingKeys, "/d", READS),
     (Route::RingKey, "/d/{key}", "GET, HEAD, PUT, POST, DELETE"),
     (Route::Ring, "/cluster/ring", READS),
@@ -75,6 +97,7 @@ const ROUTES: [(Route, &str, &str); 20] = [
     (Route::State, "/cluster/state", READS),
     (Route::Leader, "/cluster/leader", READS),
     (Route::Status, "/cluster/status", READS),
+    (Route::Activity, "/cluster/activity", READS),
     (Route::Config, "/cluster/config", READS),
     (Route::ConfigValue, "/cluster/config/{name}", "PUT"),
     (Route::Transfer, "/cluster/leader/transfer", "POST"),
@@ -88,10 +111,15 @@ const ROUTES: [(Route, &str, &str); 20] = [
     (Route::Dashboard, "/", READS),
 ];
 
-async fn handle(app: &AppState, request: &HttpRequest, payload: Payload, at: At<'_>) -> Result<HttpResponse, ApiError> {
+async fn handle(
+    app: &Arc<AppState>,
+    request: &HttpRequest,
+    payload: Payload,
+    at: At<'_>,
+) -> Result<HttpResponse, ApiError> {
     let At { route, varying, verb } = at;
     let methods = ROUTES[route as usize].2;
-    if verb.only_reads() && methods == READS && !matches!(route, Route::Ring | Route::RingKeys) {
+    if verb.only_reads() && methods == READS && !matches!(route, Route::Ring | Route::RingKeys | Route::History) {
         Query::parse(request.query_string())?.finish()?;
     }
     match (route, verb) {
@@ -100,6 +128,18 @@ async fn handle(app: &AppState, request: &HttpRequest, payload: Payload, at: At<
         (Route::Key, Verb::Delete) => kv::delete(app, request, varying).await,
         (Route::Keys, Verb::Get | Verb::Head) => kv::list(app, request).await,
         (Route::Keys, Verb::Delete) => kv::delete_prefix(app, request).await,
+        // Boxed, because every request would pay for the size of these futures.
+        (Route::History, Verb::Get | Verb::Head) => Box::pin(kv::history(app, request, varying)).await,
+        (Route::Watch, Verb::Get) => Box::pin(watch::get(app, request)).await,
+        (Route::Txn, Verb::Post) => Box::pin(txn::post(app, request, payload)).await,
+        (Route::Compact, Verb::Post) => Box::pin(kv::compact(app, request, payload)).await,
+        (Route::Leases, Verb::Post) => Box::pin(lease::grant(app, request, payload)).await,
+        (Route::Lease, Verb::Get | Verb::Head) => Box::pin(lease::get(app, request, varying)).await,
+        (Route::Lease, Verb::Delete) => Box::pin(lease::revoke(app, request, varying)).await,
+        (Route::Renew, Verb::Post) => Box::pin(lease::renew(app, request, varying)).await,
+        (Route::Lock, Verb::Get | Verb::Head) => Box::pin(lease::holder(app, request, varying)).await,
+        (Route::Lock, Verb::Post) => Box::pin(lease::lock(app, request, payload, varying)).await,
+        (Route::Lock, Verb::Delete) => Box::pin(lease::unlock(app, request, varying)).await,
         (Route::RingKeys, Verb::Get | Verb::Head) => ring::list(app, request).await,
         (Route::RingKey, Verb::Get | Verb::Head) => ring::get(app, request, varying).await,
         (Route::RingKey, Verb::Put | Verb::Post) => ring::put(app, request, payload, varying).await,
@@ -112,6 +152,7 @@ async fn handle(app: &AppState, request: &HttpRequest, payload: Payload, at: At<
             None => Err(ApiError::no_leader(&app.admin.no_leader_reason())),
         },
         (Route::Status, Verb::Get | Verb::Head) => Ok(answer::ok(&app.admin.status())),
+        (Route::Activity, Verb::Get | Verb::Head) => Ok(answer::ok(&app.activity.get())),
         (Route::Config, Verb::Get | Verb::Head) => Ok(answer::ok(&app.admin.config())),
         (Route::ConfigValue, Verb::Put) => cluster::set_config(app, request, payload, varying).await,
         (Route::Transfer, Verb::Post) => cluster::transfer(app, request, payload).await,
@@ -187,6 +228,15 @@ impl Route {
         if let Some(key) = path.strip_prefix("/d/") {
             return Some((Self::RingKey, key));
         }
+        if let Some(key) = path.strip_prefix("/history/") {
+            return Some((Self::History, key));
+        }
+        if let Some(name) = path.strip_prefix("/locks/") {
+            return Some((Self::Lock, name));
+        }
+        if let Some(rest) = path.strip_prefix("/leases/") {
+            return Some(rest.strip_suffix("/renew").map_or((Self::Lease, rest), |id| (Self::Renew, id)));
+        }
         if let Some(rest) = path.strip_prefix("/cluster/members/") {
             let (id, action) = rest.split_once('/')?;
             return match action {
@@ -214,7 +264,7 @@ impl Route {
 }
 
 /// Answers any request.
-async fn serve(app: &AppState, request: &HttpRequest, payload: Payload) -> HttpResponse {
+async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> HttpResponse {
     let came = Instant::now();
     let verb = Verb::of(request.method());
     let path = request.uri().path();
@@ -229,7 +279,13 @@ async fn serve(app: &AppState, request: &HttpRequest, payload: Payload) -> HttpR
         Err(error) if verb.only_reads() => error.into_response(),
         Err(error) => error.of_write().into_response(),
     };
-    app.metrics.answered(at.map(|at| at.route), verb, &response, came.elapsed());
+    let (route, took) = (at.map(|at| at.route), came.elapsed());
+    app.metrics.answered(route, verb, &response, took);
+    if matches!(route, Some(Route::Key | Route::Keys | Route::Txn | Route::RingKey | Route::RingKeys))
+        && !request.query_string().contains("wait=")
+    {
+        app.activity.answered(verb.only_reads(), took);
+    }
     response
 }
 

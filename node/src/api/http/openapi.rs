@@ -23,9 +23,11 @@ fn text() -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     use muster_client::api::error::ErrorCode;
-    use muster_client::api::{cluster, error, health, kv, ring};
+    use muster_client::api::quantity::Span;
+    use muster_client::api::{cluster, error, health, kv, lease, ring, txn, watch};
     use serde_json::{Value, json};
 
     use super::super::ROUTES;
@@ -88,7 +90,7 @@ mod tests {
             statuses.insert(known.status());
         }
         // The type also has `Other`, for codes of later releases.
-        assert_eq!(codes.len(), 19);
+        assert_eq!(codes.len(), 20);
         // Any path may answer with these, so they stand in the introduction.
         let mut described = BTreeSet::from([403, 405]);
         for item in whole["paths"].as_object().unwrap().values() {
@@ -139,14 +141,25 @@ mod tests {
             committed_index: 0,
             applied_index: 0,
             revision: 0,
+            oldest_revision: None,
             voters: vec![],
             learners: vec![],
             failures_tolerated: 0,
             disk: cluster::Disk::default(),
             network: vec![],
         };
-        let item = kv::Item { key: String::new(), value: Some(String::new()), create_revision: 0, modify_revision: 0 };
-        let detail = error::ErrorDetail { code: ErrorCode::Internal, message: String::new(), outcome: None };
+        let lease: lease::LeaseId = "1".parse().unwrap();
+        let (value, ttl) = (kv::Value::default(), Span(Duration::ZERO));
+        let item = kv::Item {
+            value: Some(value.clone()),
+            content_type: Some(String::new()),
+            lease: Some(lease),
+            ..Default::default()
+        };
+        let event = watch::Event { kind: watch::EventKind::Put, item: item.clone(), previous: Some(item.clone()) };
+        let detail =
+            error::ErrorDetail { oldest_revision: Some(1), ..error::ErrorDetail::new(ErrorCode::Internal, "", None) };
+        let sample = cluster::ActivitySample { writes: 0.0, reads: 0.0, write_ms: None, read_ms: None, lag: 0 };
         let check = health::Check { ok: true, message: String::new() };
         let members = cluster::Members { cluster_id: None, local: id, leader: None, members: vec![] };
         let ring_node = ring::RingNode {
@@ -177,8 +190,8 @@ mod tests {
             ("Status", json!(status)),
             ("Item", json!(item)),
             ("Page", json!(kv::Page { revision: 0, items: vec![], next: None })),
-            ("PutAnswer", json!(kv::PutAnswer { key: String::new(), revision: 0, created: true })),
-            ("DeleteAnswer", json!(kv::DeleteAnswer { key: String::new(), revision: 0, existed: true })),
+            ("PutAnswer", json!(kv::PutAnswer { key: "k".into(), revision: 0, created: true })),
+            ("DeleteAnswer", json!(kv::DeleteAnswer { key: "k".into(), revision: 0, existed: true })),
             ("PrefixDeleteAnswer", json!(kv::PrefixDeleteAnswer { revision: 0, deleted: 0 })),
             ("ErrorDetail", json!(detail)),
             ("Check", json!(check)),
@@ -186,7 +199,26 @@ mod tests {
             ("Leader", json!(cluster::Leader { id, name: String::new(), http: String::new(), term: 0 })),
             ("Transfer", json!(cluster::Transfer { to: Some(id) })),
             ("State", json!(cluster::State { add_set: [].into(), remove_set: [].into() })),
-            ("Config", json!(cluster::Config { voters: 1, replace_after: String::new() })),
+            (
+                "Config",
+                json!(cluster::Config {
+                    voters: 1,
+                    replace_after: String::new(),
+                    history_keep: String::new(),
+                    history_size: String::new()
+                }),
+            ),
+            ("Activity", json!(cluster::Activity { step_ms: 0, samples: vec![] })),
+            ("ActivitySample", json!(sample)),
+            ("Event", json!(event)),
+            ("Events", json!(watch::Events { next: 0, events: vec![] })),
+            ("History", json!(watch::History { next: None, events: vec![] })),
+            ("Txn", json!(txn::Txn::default())),
+            ("TxnAnswer", json!(txn::TxnAnswer { succeeded: true, revision: 0, results: vec![] })),
+            ("Granted", json!(lease::Granted { id: lease, ttl })),
+            ("LeaseInfo", json!(lease::LeaseInfo { id: lease, ttl, remaining_ms: 0, keys: vec![], next: None })),
+            ("Revoked", json!(lease::Revoked { revision: 0, deleted: 0 })),
+            ("Holder", json!(lease::Holder { token: 0, lease, key: "k".into(), value })),
             ("ConfigValue", json!(cluster::ConfigValue { value: String::new() })),
             ("Ring", json!(ring::Ring::default())),
             ("KeptDeletes", json!(ring::KeptDeletes { oldest_ms: 0, reason: String::new() })),

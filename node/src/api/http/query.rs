@@ -5,6 +5,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use actix_web::HttpRequest;
+use muster_client::api::Key;
+use muster_client::api::key::MAX_KEY;
 use muster_client::api::kv::{DEFAULT_PAGE, MAX_PAGE};
 use muster_client::api::quantity::Span;
 use percent_encoding::percent_decode;
@@ -20,17 +22,17 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The parameters of a request that were not taken yet.
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
-    left: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
 }
 
 impl<'a> Query<'a> {
     /// Splits and decodes a query string. A `+` is a space. A repeated parameter is refused, because its meaning is
     /// unclear.
     pub(super) fn parse(raw: &'a str) -> Result<Self, ApiError> {
-        let mut left: Vec<(Cow<'a, str>, Cow<'a, str>)> = Vec::new();
+        let mut left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)> = Vec::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decode(name)?;
+            let name = text(decode(name)?);
             if left.iter().any(|(known, _)| *known == name) {
                 return Err(ApiError::bad_request(format!("the query parameter `{}` is given twice", shown(&name))));
             }
@@ -39,10 +41,24 @@ impl<'a> Query<'a> {
         Ok(Self { left })
     }
 
-    /// Takes a parameter as text.
-    pub(super) fn text(&mut self, name: &str) -> Option<Cow<'a, str>> {
+    fn bytes(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
         let at = self.left.iter().position(|(known, _)| known == name)?;
         Some(self.left.swap_remove(at).1)
+    }
+
+    /// Takes a parameter that has a syntax. Bytes that are not UTF-8 become U+FFFD, which no syntax allows.
+    pub(super) fn text(&mut self, name: &str) -> Option<Cow<'a, str>> {
+        self.bytes(name).map(text)
+    }
+
+    /// Takes a key, a prefix or a bound of keys. It may be empty.
+    pub(super) fn key(&mut self, name: &str) -> Result<Option<Key>, ApiError> {
+        self.bytes(name).map(|bytes| bound(name, bytes.into_owned().into())).transpose()
+    }
+
+    /// Takes the same for the ring, whose keys are UTF-8.
+    pub(super) fn ring_key(&mut self, name: &str) -> Result<Option<String>, ApiError> {
+        self.key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
     }
 
     /// Takes `true` or `false`; absent is `false`.
@@ -66,11 +82,7 @@ impl<'a> Query<'a> {
 
     /// Takes the `limit` of a listing.
     pub(super) fn page(&mut self) -> Result<usize, ApiError> {
-        match self.number("limit")? {
-            None => Ok(DEFAULT_PAGE),
-            Some(limit) if (1..=MAX_PAGE as u64).contains(&limit) => Ok(limit as usize),
-            Some(_) => Err(ApiError::bad_request(format!("query parameter `limit` must be 1 to {MAX_PAGE}"))),
-        }
+        page(self.number("limit")?)
     }
 
     /// Takes a duration.
@@ -84,11 +96,12 @@ impl<'a> Query<'a> {
 
     /// Takes `timeout`.
     pub(super) fn timeout(&mut self) -> Result<Duration, ApiError> {
-        match self.duration("timeout")? {
-            None => Ok(DEFAULT_TIMEOUT),
-            Some(wanted) if wanted <= MAX_TIMEOUT => Ok(wanted),
-            Some(wanted) => Err(bad("timeout", &Span(wanted).to_string(), "the maximum is 1m")),
-        }
+        Ok(self.wait("timeout")?.unwrap_or(DEFAULT_TIMEOUT))
+    }
+
+    /// Takes a time for which the node stays silent.
+    pub(super) fn wait(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+        self.duration(name)?.map(|wanted| wait(name, wanted)).transpose()
     }
 
     /// The query of a request that knows `timeout` and nothing else.
@@ -121,6 +134,31 @@ impl<'a> Query<'a> {
     }
 }
 
+/// Checks the `limit` of a listing.
+pub(super) fn page(limit: Option<u64>) -> Result<usize, ApiError> {
+    match limit {
+        None => Ok(DEFAULT_PAGE),
+        Some(limit) if (1..=MAX_PAGE as u64).contains(&limit) => Ok(limit as usize),
+        Some(limit) => Err(ApiError::bad_request(format!("invalid `limit` {limit}: it must be 1 to {MAX_PAGE}"))),
+    }
+}
+
+/// Checks a time for which the node stays silent.
+pub(super) fn wait(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
+    match wanted <= MAX_TIMEOUT {
+        true => Ok(wanted),
+        false => Err(ApiError::bad_request(format!("invalid `{name}` {}: the maximum is 1m", Span(wanted)))),
+    }
+}
+
+/// Checks a prefix or a bound of keys.
+pub(super) fn bound(name: &str, key: Key) -> Result<Key, ApiError> {
+    match key.as_bytes().len() {
+        ..=MAX_KEY => Ok(key),
+        long => Err(ApiError::bad_request(format!("`{name}` has {long} bytes; no key has more than {MAX_KEY}"))),
+    }
+}
+
 /// Refuses the value of a parameter.
 pub(super) fn bad(name: &str, value: &str, hint: &str) -> ApiError {
     ApiError::bad_request(format!("invalid query parameter `{name}`, `{}`: {hint}", shown(value)))
@@ -131,19 +169,24 @@ fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-fn decode(raw: &str) -> Result<Cow<'_, str>, ApiError> {
+fn text(bytes: Cow<'_, [u8]>) -> Cow<'_, str> {
+    match bytes {
+        Cow::Borrowed(bytes) => String::from_utf8_lossy(bytes),
+        Cow::Owned(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
+    }
+}
+
+fn decode(raw: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let bytes = raw.as_bytes();
     let whole = |at: usize| bytes.get(at + 1..at + 3).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
     if (0..bytes.len()).any(|at| bytes[at] == b'%' && !whole(at)) {
         let message = "the query has a `%` without two hexadecimal digits after it; write a percent sign as %25";
         return Err(ApiError::bad_request(message));
     }
-    let not_utf8 = |_| ApiError::bad_request("the decoded query is not UTF-8");
-    if !raw.contains('+') {
-        return percent_decode(bytes).decode_utf8().map_err(not_utf8);
-    }
-    let spaced = raw.replace('+', " ");
-    Ok(Cow::Owned(percent_decode(spaced.as_bytes()).decode_utf8().map_err(not_utf8)?.into_owned()))
+    Ok(match raw.contains('+') {
+        true => percent_decode(raw.replace('+', " ").as_bytes()).collect(),
+        false => percent_decode(bytes).into(),
+    })
 }
 
 #[cfg(test)]
@@ -169,7 +212,7 @@ mod tests {
         assert!(refusal(Query::parse("limt=3").unwrap().finish()).contains("limt"));
         assert!(refusal(Query::parse("limit=3&limit=4")).contains("`limit` is given twice"));
         assert!(refusal(Query::parse("a=%2")).contains("%25"));
-        assert!(refusal(Query::parse("a=%ff")).contains("UTF-8"));
+        assert!(refusal(Query::parse("a=%ff").unwrap().ring_key("a")).contains("UTF-8"));
         assert!(refusal(Query::parse("n=-1").unwrap().number("n")).contains("whole number"));
         assert!(refusal(Query::parse("n=%2B1").unwrap().number("n")).contains("whole number"));
         assert!(refusal(Query::parse("n").unwrap().number("n")).contains("whole number"));

@@ -35,7 +35,7 @@ const NOTHING: &str = "none";
 
 /// `GET` and `HEAD /d/{key}`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?;
+    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
     let mut query = Query::parse(request.query_string())?;
     let wants_all = match query.text("siblings").as_deref() {
         None => false,
@@ -45,7 +45,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let (consistency, timeout) = options(&mut query, "r")?;
     query.finish()?;
     refuse_conditions(request)?;
-    let key = Bytes::copy_from_slice(key.as_str().as_bytes());
+    let key = Bytes::from(key);
     let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     let context = found.record.vector().to_context(&key);
     let mut response = match found.record.versions() {
@@ -58,7 +58,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         }
         [Version { value: Some(value), content_type, .. }, ..] => {
             let mut response = HttpResponse::Ok().body(app.outgoing.body(value.clone())?);
-            value_headers(response.headers_mut(), content_type.as_deref());
+            value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
             response
         }
         _ => ApiError::no_such_key().into_response(),
@@ -102,7 +102,7 @@ fn parts(versions: &[Version]) -> HttpResponse {
     }
     body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
     let mut response = HttpResponse::Ok().body(body);
-    value_headers(response.headers_mut(), Some(&format!("multipart/mixed; boundary={boundary}")));
+    value_headers(response.headers_mut(), Some(format!("multipart/mixed; boundary={boundary}").as_bytes()));
     response
 }
 
@@ -110,8 +110,8 @@ fn parts(versions: &[Version]) -> HttpResponse {
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let limit = query.page()?;
-    let mut bytes = |name| query.text(name).map(|text| Bytes::copy_from_slice(text.as_bytes()));
-    let (prefix, after) = (bytes("prefix").unwrap_or_default(), bytes("start_after"));
+    let prefix = query.ring_key("prefix")?.unwrap_or_default().into();
+    let after = query.ring_key("start_after")?.map(Bytes::from);
     query.finish()?;
     let Keys { keys, more, missing } = app.ring.list(prefix, after, limit).await;
     let keys: Vec<String> = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
@@ -127,7 +127,7 @@ pub(super) async fn put(
     payload: Payload,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?;
+    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
     let content_type = content_type(request)?;
     let options = write_options(request, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
@@ -137,14 +137,14 @@ pub(super) async fn put(
 
 /// `DELETE /d/{key}`.
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?;
+    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
     let options = write_options(request, key.as_str())?;
     write(app, key, None, None, options).await
 }
 
 async fn write(
     app: &AppState,
-    key: Key,
+    name: String,
     value: Option<Bytes>,
     content_type: Option<String>,
     options: WriteOptions,
@@ -153,7 +153,6 @@ async fn write(
     // With another value, the same `Idempotency-Key` marks another write.
     let id = id ^ value.as_ref().map_or(0, |value| xxh3_64(value));
     let change = Change { id, sent_before, seen, value, content_type };
-    let name = key.to_string();
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
     let context = found.record.vector().to_context(name.as_bytes());

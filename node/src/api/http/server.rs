@@ -53,15 +53,12 @@ pub(crate) struct Bound {
 /// A running server.
 #[derive(Debug)]
 pub(crate) struct Running {
-    app: Arc<Shared>,
+    app: Arc<AppState>,
     handle: ServerHandle,
     task: JoinHandle<io::Result<()>>,
-    /// Closes when the last thread has dropped the [`Shared`] state.
+    /// Closes when the last thread has dropped the state.
     released: mpsc::Receiver<Infallible>,
 }
-
-/// The sender is dropped after the state.
-type Shared = (AppState, mpsc::Sender<Infallible>);
 
 /// Binds the socket. Must be called within a tokio runtime.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<Bound> {
@@ -79,16 +76,20 @@ impl Bound {
     pub(crate) fn serve(self, names: &[String], app: AppState) -> io::Result<Running> {
         let node = (answer::NODE, app.node.clone());
         let (in_use, released) = mpsc::channel(1);
-        let app: Arc<Shared> = Arc::new((app, in_use));
+        let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
+        tokio::spawn(super::activity::record(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);
             routes.default_service(web::to(move |request: HttpRequest, payload: Payload| {
                 let app = Arc::clone(&app);
-                async move { super::serve(&app.0, &request, payload).await }
+                async move { super::serve(&app, &request, payload).await }
             }));
         };
-        let server = muster_listener::serve(self.listener, LIMITS, names, vec![node], routes)?;
+        // A node with one core also holds 10,000 watches.
+        let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
+        let limits = Limits { connections_per_worker: LIMITS.connections_per_worker << u8::from(alone), ..LIMITS };
+        let server = muster_listener::serve(self.listener, limits, names, vec![node], routes)?;
         let handle = server.handle();
         Ok(Running { app, handle, task: tokio::spawn(server), released })
     }
@@ -117,7 +118,7 @@ impl Running {
     /// longer.
     pub(crate) async fn stop(self) {
         let Self { app, handle, task, mut released } = self;
-        app.0.stopping.store(true, Ordering::Relaxed);
+        app.stopping.store(true, Ordering::Relaxed);
         drop(app);
         handle.stop(true).await;
         let _ = task.await;

@@ -1,5 +1,6 @@
 //! The state that every handler is given.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -7,6 +8,7 @@ use actix_web::http::header::HeaderValue;
 use muster_listener::Outgoing;
 use uuid::Uuid;
 
+use super::activity::Recorder;
 use super::answer;
 use super::metrics::Metrics;
 use crate::api::admin::Admin;
@@ -29,9 +31,14 @@ pub(crate) struct AppState {
     pub(super) node: HeaderValue,
     pub(super) admission: Admission,
     pub(super) outgoing: Outgoing,
+    /// Watches have a budget of their own, because their clients may leave events unread for minutes.
+    pub(super) events: Outgoing,
     pub(super) metrics: Metrics,
+    pub(super) activity: Recorder,
     /// `/readyz` reports that the node is stopping, so that load balancers choose another one.
     pub(super) stopping: AtomicBool,
+    /// Tells the server when the last thread has dropped the state. So it must be the last field.
+    pub(super) _in_use: Option<tokio::sync::mpsc::Sender<Infallible>>,
 }
 
 impl AppState {
@@ -50,8 +57,11 @@ impl AppState {
             node: answer::id(id),
             admission: Admission::new(max_value_size),
             outgoing: Outgoing::new(RESPONSE_BUDGET),
+            events: Outgoing::new(RESPONSE_BUDGET),
             metrics: Metrics::new(),
+            activity: Recorder::default(),
             stopping: AtomicBool::new(false),
+            _in_use: None,
         }
     }
 }

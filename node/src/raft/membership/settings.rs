@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_client::api::quantity::Span;
+use muster_client::api::quantity::{Size, Span};
 use uuid::Uuid;
 
 /// The wanted number of voters.
 pub const VOTERS: &str = "voters";
 /// How long a voter is dead before a learner takes its place.
 pub const REPLACE_AFTER: &str = "replace_after";
+/// How long the history keeps a revision.
+pub const HISTORY_KEEP: &str = "history_keep";
+/// The size beyond which the history drops its oldest revisions earlier.
+pub const HISTORY_SIZE: &str = "history_size";
 /// Precedes the id of a node that was removed.
 const REMOVED: &str = "removed/";
 /// Precedes the id of a cluster that this one replaced, in a recovery from one disk.
@@ -22,6 +26,23 @@ const DEFAULT_VOTERS: usize = 5;
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
 /// One second: several elections, or the restart of a process. With less than that, every crash would replace a voter.
 const SHORTEST_REPLACE_AFTER: Duration = Duration::from_secs(1);
+
+/// One hour: a client that was away for longer reads the keys again.
+const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
+/// 1 GiB: more than a minute of writes at the highest rate.
+pub const DEFAULT_HISTORY_SIZE: u64 = 1 << 30;
+/// 1 MiB. The history has at least one file of up to 4 MiB anyway.
+pub const SMALLEST_HISTORY: u64 = 1 << 20;
+
+/// How long the history keeps a revision.
+pub fn history_keep(configuration: &BTreeMap<String, String>) -> Duration {
+    configuration.get(HISTORY_KEEP).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_KEEP, |Span(keep)| keep)
+}
+
+/// The size limit of the history, in bytes.
+pub fn history_size(configuration: &BTreeMap<String, String>) -> u64 {
+    configuration.get(HISTORY_SIZE).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_SIZE, |Size(bytes)| bytes)
+}
 
 /// The wanted number of voters.
 pub fn voters(configuration: &BTreeMap<String, String>) -> usize {

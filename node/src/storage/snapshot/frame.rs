@@ -4,18 +4,20 @@
 //!  0  u32  length of all that follows the first eight bytes
 //!  4  u32  checksum (CRC-32) of that
 //!  8  u64  number of the frame, from 0
-//! 16  u8   kind: 0 head, 1 rows, 2 end
+//! 16  u8   kind: 0 head, 1 rows, 2 end, 3 events
 //! 17       content
 //!
 //! head     "MUSTRSNP", u16 format version
 //! rows     each u32 length of the key, u32 length of the value, key, value; in the order of the keys
+//! events   u64 address, u64 revision after which they begin, whole records of the event log
 //! end      u64 number of rows
 //! ```
 
 use crate::storage::log::{u32_at, u64_at};
+use crate::storage::state::Start;
 
-/// The format that this release writes.
-pub(super) const VERSION: u16 = 1;
+/// The format of a state with a history. Without one it is 1, which earlier releases read too.
+pub(super) const VERSION: u16 = 2;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;
@@ -27,6 +29,8 @@ pub(super) enum Frame<'a> {
     Head(u16),
     /// Rows, as they stand.
     Rows(&'a [u8]),
+    /// Records of the event log.
+    Events(Start, &'a [u8]),
     /// The last frame, with the number of rows.
     End(u64),
 }
@@ -65,10 +69,19 @@ pub(super) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
 }
 
 /// The first frame.
-pub(super) fn head() -> Vec<u8> {
+pub(super) fn head(version: u16) -> Vec<u8> {
     let mut frame = start(0, 0, 10);
     frame.extend_from_slice(MAGIC);
-    frame.extend_from_slice(&VERSION.to_le_bytes());
+    frame.extend_from_slice(&version.to_le_bytes());
+    seal(frame)
+}
+
+/// A frame of events.
+pub(super) fn events(number: u64, at: Start, records: &[u8]) -> Vec<u8> {
+    let mut frame = start(number, 3, 16 + records.len());
+    for part in [&at.address.to_le_bytes(), &at.after.to_le_bytes(), records] {
+        frame.extend_from_slice(part);
+    }
     seal(frame)
 }
 
@@ -106,6 +119,9 @@ pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> 
         }
         1 => Ok(Frame::Rows(content)),
         2 if content.len() == 8 => Ok(Frame::End(u64_at(content, 0))),
+        3 if content.len() > 16 => {
+            Ok(Frame::Events(Start { address: u64_at(content, 0), after: u64_at(content, 8) }, &content[16..]))
+        }
         _ => Err(FrameError::Malformed),
     }
 }
@@ -145,7 +161,7 @@ mod tests {
         let found: Vec<_> = rows(content).map(Result::unwrap).collect();
         assert_eq!(found, [(&b"key"[..], &b"value"[..]), (b"other", b"")]);
         assert_eq!(parse(&frame, 4), Err(FrameError::OutOfOrder { expected: 4, found: 3 }));
-        assert_eq!(parse(&head(), 0), Ok(Frame::Head(VERSION)));
+        assert_eq!(parse(&head(VERSION), 0), Ok(Frame::Head(VERSION)));
         assert_eq!(parse(&end(9, 77), 9), Ok(Frame::End(77)));
         assert!(rows(&content[..content.len() - 1]).any(|row| row.is_err()));
     }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 
 use super::log::free_bytes;
-use super::state::{APPLIED, Generation, RowIter, Snapshot, StateError, applied};
+use super::state::{APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, applied, records};
 use super::{Position, RESERVE};
 
 mod frame;
@@ -33,8 +33,11 @@ use frame::Frame;
 /// 256 KiB of rows in a frame: few system calls, and little memory.
 const FRAME: usize = 256 << 10;
 
-/// 20 MiB, the longest frame: the largest value, its key and their headers.
-pub const MAX_FRAME: usize = 20 << 20;
+/// 36 MiB, the longest frame: an event with two of the largest values, and other events before it.
+pub const MAX_FRAME: usize = 36 << 20;
+
+/// The receiver syncs the history after 8 MiB, so that the last sync is short.
+const UNSYNCED: u64 = 8 << 20;
 
 /// Frames that wait for the receiver's disk; when full, the network waits.
 const FRAMES_WAITING: usize = 2;
@@ -45,6 +48,8 @@ const FRAMES_WAITING: usize = 2;
 pub struct SnapshotView {
     pub(super) generation: Arc<Generation>,
     pub(super) snapshot: Snapshot,
+    /// The oldest revision whose events are sent, and the events.
+    pub(super) history: Option<(u64, Contents)>,
     pub(super) applied: Option<Position>,
     pub(super) membership: Option<Bytes>,
 }
@@ -56,6 +61,8 @@ pub struct SnapshotReader {
     rows: RowIter,
     /// A row that did not fit into the last frame.
     left: Option<(Slice, Slice)>,
+    /// The events, and the start of those that were not sent yet.
+    history: Option<(Contents, Start)>,
     frames: u64,
     count: u64,
     bytes: u64,
@@ -73,6 +80,9 @@ enum Stage {
 /// Receives frames, checks each, and fills another engine beside the state.
 pub struct SnapshotWriter {
     dir: PathBuf,
+    events: Arc<EventLog>,
+    /// The address after the events so far, if there were any.
+    events_end: Option<u64>,
     /// Bytes that it leaves free.
     spared: u64,
     frames: u64,
@@ -112,13 +122,17 @@ impl SnapshotView {
 
     /// Reads it from the beginning.
     pub fn reader(&self) -> Result<SnapshotReader, StateError> {
+        let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
+        let history = self.history.as_ref().map(|history| start(history).ok_or_else(incomplete)).transpose()?;
+        let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
         Ok(SnapshotReader {
+            history,
             rows: self.snapshot.range(..),
             left: None,
             frames: 0,
             count: 0,
             bytes: 0,
-            expected_bytes: self.generation.engine()?.bytes().max(1),
+            expected_bytes: (self.generation.engine()?.bytes() + history_bytes).max(1),
             _generation: self.generation.clone(),
             stage: Stage::Head,
         })
@@ -131,9 +145,9 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head()
+                frame::head(if self.history.is_some() { frame::VERSION } else { 1 })
             }
-            Stage::Rows => match self.rows_frame()? {
+            Stage::Rows => match self.events_frame()?.map_or_else(|| self.rows_frame(), |frame| Ok(Some(frame)))? {
                 Some(frame) => frame,
                 None => {
                     self.stage = Stage::Done;
@@ -154,9 +168,20 @@ impl SnapshotReader {
         }
     }
 
-    /// Bytes of the tables, at least 1.
+    /// Bytes of the tables and the history, at least 1.
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes
+    }
+
+    fn events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        let Some((events, next)) = self.history.as_mut().filter(|(events, next)| next.address < events.end()) else {
+            return Ok(None);
+        };
+        let (start, bytes) = (*next, events.read(next.address, FRAME)?.ok_or_else(incomplete)?);
+        let last = records(&bytes, start.address).last().flatten().ok_or_else(incomplete)?;
+        *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
+        self.bytes += bytes.len() as u64;
+        Ok(Some(frame::events(self.frames, start, &bytes)))
     }
 
     fn rows_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
@@ -181,13 +206,16 @@ impl SnapshotReader {
 }
 
 impl SnapshotWriter {
-    pub(super) fn new(generation: Generation) -> Self {
+    pub(super) fn new(generation: Generation) -> Result<Self, StateError> {
+        let events = generation.engine()?.events().clone();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
         let dir = generation.dir.clone();
         let thread = std::thread::Builder::new().name("snapshot-in".to_owned());
         let thread = thread.spawn(move || ingest(generation, &frames)).ok();
-        Self {
+        Ok(Self {
             dir,
+            events,
+            events_end: None,
             // The state in use needs that space.
             spared: RESERVE,
             frames: 0,
@@ -198,7 +226,7 @@ impl SnapshotWriter {
             failed: thread.is_none(),
             sender: Some(sender),
             thread,
-        }
+        })
     }
 
     /// Takes the next complete frame. Blocks on the disk. After an error, the snapshot has to be sent again.
@@ -218,8 +246,10 @@ impl SnapshotWriter {
         }
         drop(self.sender.take());
         let generation = self.join()?;
-        let applied = applied(&generation)?.position;
-        Ok(StagedSnapshot { generation, applied })
+        let applied = applied(&generation)?;
+        self.events.sync().map_err(|error| refused(&error.to_string()))?;
+        self.events.open(applied.history.unwrap_or_default()).map_err(|error| refused(&error.to_string()))?;
+        Ok(StagedSnapshot { generation, applied: applied.position })
     }
 
     fn take(&mut self, bytes: &[u8]) -> Result<(), StateError> {
@@ -235,7 +265,7 @@ impl SnapshotWriter {
         self.frames += 1;
         match frame::parse(bytes, number).map_err(|error| refused(&error.to_string()))? {
             _ if self.ended => Err(refused("a frame came after its end")),
-            Frame::Head(frame::VERSION) if number == 0 => Ok(()),
+            Frame::Head(1..=frame::VERSION) if number == 0 => Ok(()),
             Frame::Head(version) if number == 0 => {
                 Err(refused(&format!("its format {version} is newer than this release; upgrade this node")))
             }
@@ -254,12 +284,22 @@ impl SnapshotWriter {
                 // The thread has ended only if it failed.
                 if let Some(Ok(())) = sent { Ok(()) } else { self.join().and(Err(refused("it failed"))) }
             }
+            Frame::Events(start, content) if number > 0 && self.events_end.is_none_or(|end| end == start.address) => {
+                self.events_end = start.address.checked_add(content.len() as u64);
+                if self.events_end.is_none() || records(content, start.address).any(|record| record.is_none()) {
+                    return Err(refused("an event in it is damaged"));
+                }
+                let appended = self.events.append(start, Bytes::copy_from_slice(content));
+                appended.and_then(|()| self.events.sync_beyond(UNSYNCED)).map_err(|error| refused(&error.to_string()))
+            }
             Frame::End(rows) if number > 0 && rows == self.count => {
                 self.ended = true;
                 Ok(())
             }
             Frame::End(rows) if number > 0 => Err(refused(&format!("it has {} rows instead of {rows}", self.count))),
-            Frame::Head(_) | Frame::Rows(_) | Frame::End(_) => Err(refused("a frame came out of place")),
+            Frame::Head(_) | Frame::Rows(_) | Frame::Events(..) | Frame::End(_) => {
+                Err(refused("a frame came out of place"))
+            }
         }
     }
 
@@ -284,6 +324,10 @@ fn ingest(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generati
         Ok(())
     })?;
     Ok(generation)
+}
+
+fn incomplete() -> StateError {
+    StateError("the history of this node is damaged; `muster compact --all` drops it".to_owned())
 }
 
 fn refused(why: &str) -> StateError {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::*;
-use crate::kv::{Condition, Operation, PageQuery, Write};
+use crate::kv::{Keys, Operation, Put, Write};
 use crate::storage::state::{Change, Entry, State};
 
 const CACHE: u64 = 1 << 20;
@@ -16,8 +16,7 @@ fn open(dir: &TempDir) -> State {
 }
 
 fn put(key: String, value: Vec<u8>) -> Write {
-    let operation = Operation::Put { key, value: value.into(), content_type: None, condition: Condition::Always };
-    operation.into()
+    Operation::from(Put::new(key, value)).into()
 }
 
 /// Applies one entry that puts `count` keys.
@@ -41,11 +40,10 @@ fn receive(state: &State, frames: &[Bytes]) -> Result<StagedSnapshot, StateError
     writer.finish()
 }
 
-fn contents(state: &State) -> (Vec<(String, Bytes)>, u64) {
-    let query = PageQuery { prefix: String::new(), start_after: None, limit: usize::MAX, keys_only: false };
-    let (page, revision) = state.page(&query).unwrap();
+fn contents(state: &State) -> (Vec<(Bytes, Bytes)>, u64) {
+    let page = state.reader().unwrap().page(&Keys::ALL.into()).unwrap();
     assert!(!page.more);
-    (page.items.into_iter().map(|(key, found)| (key, found.value)).collect(), revision)
+    (page.items.into_iter().map(|(key, found)| (key, found.value)).collect(), page.revision)
 }
 
 fn engines(dir: &Path) -> Vec<String> {

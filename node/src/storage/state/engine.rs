@@ -8,6 +8,7 @@
 //!
 //! - A crash loses the memtables. The log has their entries: it is purged only up to [`Engine::flushed`].
 //! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for its lock.
+//! - The [`EventLog`] is synced before each flush, because rows name its records.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use lsm_tree::{
 use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::event_log::EventLog;
 use super::pace::{Merges, Pace};
 use super::view::{Memtable, Range, Tables, View, ViewRows};
 use super::{REPLACE, StateError};
@@ -78,6 +80,7 @@ struct Shared {
     /// Numbers flushes and sets of tables.
     numbers: SequenceNumberCounter,
     pace: Arc<Pace>,
+    events: Arc<EventLog>,
     status: Mutex<Status>,
     /// Notified of every change of `status.changes`, and at the end.
     changed: Condvar,
@@ -130,10 +133,14 @@ impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let (numbers, pace) = (SequenceNumberCounter::default(), Pace::new(dir.join("tables")));
+        let events = Arc::new(EventLog::new(dir.join("history")));
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCKS_SHARE)))
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES))))
-            .with_compaction_filter_factory(Some(Arc::new(Merges(pace.clone()))));
+            .with_compaction_filter_factory(Some(Arc::new(Merges {
+                pace: pace.clone(),
+                retired: events.retired.clone(),
+            })));
         let tree = config.open()?;
         numbers.set(tree.get_highest_seqno().map_or(0, |highest| highest + 1));
         let view = View {
@@ -156,6 +163,7 @@ impl Engine {
             tree,
             numbers,
             pace,
+            events,
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
@@ -227,9 +235,14 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether [`Self::commit`] will certainly not wait for the disk.
+    /// Whether a batch and its events will certainly not wait for the disk.
     pub(in crate::storage) fn is_calm(&self) -> bool {
-        !self.shared.status.lock().must_wait(self.shared.cache_bytes)
+        self.shared.events.is_calm() && !self.shared.status.lock().must_wait(self.shared.cache_bytes)
+    }
+
+    /// The history of the keys. That of the ring stays empty.
+    pub(in crate::storage) fn events(&self) -> &Arc<EventLog> {
+        &self.shared.events
     }
 
     /// Ends merges, and begins no others. Flushes go on.
@@ -240,6 +253,12 @@ impl Engine {
     /// The position up to which all batches are on the disk.
     pub(in crate::storage) fn flushed(&self) -> Option<Position> {
         self.shared.status.lock().flushed.position
+    }
+
+    /// Whether all batches are on the disk.
+    pub(super) fn is_flushed(&self) -> bool {
+        let status = self.shared.status.lock();
+        status.flushed.batches == status.committed.batches
     }
 
     /// Sets the position of an engine that has just been opened or filled.
@@ -309,8 +328,8 @@ impl Engine {
     }
 
     /// An error of the engine, in one line that says what to do.
-    pub(super) fn error(&self, error: &lsm_tree::Error) -> StateError {
-        self.shared.error(error)
+    pub(in crate::storage) fn error(&self, error: impl Into<lsm_tree::Error>) -> StateError {
+        self.shared.error(&error.into())
     }
 
     pub(super) fn tree(&self) -> &AnyTree {
@@ -337,6 +356,7 @@ impl Shared {
             self.changed.notify_all();
             (status.view.sealed.rows.clone(), status.committed)
         };
+        self.events.sync()?;
         let (number, mut steps) = (self.numbers.next(), self.pace.steps());
         let rows = rows.iter().map(|(row, value)| {
             steps.wrote(row.len() + value.as_ref().map_or(0, Bytes::len))?;
@@ -486,6 +506,11 @@ impl Snapshot {
     pub(in crate::storage) fn range<'a>(&self, range: impl RangeBounds<&'a [u8]>) -> RowIter {
         let owned = |bound: Bound<&&[u8]>| bound.map(|row| Slice::from(*row));
         self.iter((owned(range.start_bound()), owned(range.end_bound())))
+    }
+
+    /// The rows of a half-open range.
+    pub(super) fn within(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
+        self.range(&range.start[..]..&range.end[..])
     }
 
     /// Rows that begin with these bytes.

@@ -21,6 +21,7 @@ use rand::{RngExt, SeedableRng};
 use super::tests::{entry, open, put};
 use super::*;
 use crate::kv::{ClusterOperation, Command, Condition, Idempotency, Operation};
+use crate::kv::{Keys, ReadError};
 use crate::storage::snapshot::SnapshotReader;
 
 /// The default number of bits for each file.
@@ -43,7 +44,7 @@ fn nth(index: u64) -> Entry {
     let key = |n: u64| format!("{}/{n:02}", n % 3);
     let text = long(index);
     let first = match index % 7 {
-        3 => Operation::Delete { key: key(index / 2), condition: Condition::Always }.into(),
+        3 => Operation::Delete(key(index / 2).into(), Condition::Always).into(),
         4 => ClusterOperation::Configure { name: format!("setting/{index}"), value: text.clone() }.into(),
         5 => Write {
             command: Command::Kv(put(&key(index), &text)),
@@ -62,7 +63,7 @@ fn nth(index: u64) -> Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Said {
     progress: Progress,
-    page: Vec<(String, Versioned)>,
+    page: Vec<(Bytes, Versioned)>,
     revision: u64,
     configuration: BTreeMap<String, String>,
     membership: Option<Bytes>,
@@ -70,14 +71,15 @@ struct Said {
 }
 
 fn ask(state: &State) -> Result<Said, StateError> {
+    let said = |error: ReadError| StateError(error.to_string());
     let progress = *state.progress().borrow();
-    let query = PageQuery { prefix: String::new(), start_after: None, limit: usize::MAX, keys_only: false };
-    let (page, revision) = state.page(&query)?;
+    let page = state.reader().and_then(|reader| reader.page(&Keys::ALL.into())).map_err(said)?;
+    let revision = page.revision;
     // Single reads use filters and another index than a page. Missing keys are read as well.
     for n in 0..=ENTRIES {
         let key = format!("{}/{n:02}", n % 3);
         let listed = page.items.iter().find(|(listed, _)| *listed == key).map(|(_, found)| found);
-        let (found, _) = state.get(&key)?;
+        let (found, _) = state.get(key.as_bytes()).map_err(said)?;
         assert_eq!(found.as_ref(), listed, "{key}: alone and in the list");
     }
     let mut rows = Vec::new();
@@ -108,7 +110,7 @@ fn flush(state: &State) {
 fn merge_all(state: &State) -> Result<(), StateError> {
     let generation = state.generation();
     let engine = generation.engine()?;
-    engine.tree().major_compact(64 << 20, 0).map_err(|error| engine.error(&error))
+    engine.tree().major_compact(64 << 20, 0).map_err(|error| engine.error(error))
 }
 
 /// Several tables.

@@ -9,40 +9,54 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::generation::Generation;
 use super::intact::{check, check_list};
-use super::rows::{self, Applied, Part};
+use super::record::{Record, records};
+use super::rows::{self, Applied, Head, Part};
 use super::tests::{entry, open, put};
 use crate::fuzz::same_again;
-use crate::kv::{Outcome, Versioned};
+use crate::kv::Outcome;
 use crate::storage::{OpenError, Position};
 
 /// The key or the value of a row of any family.
 pub(crate) fn row(bytes: &[u8]) {
-    let _ = (rows::parse_revisions(bytes), rows::parse_expiry_row(bytes), rows::parse_session_row(bytes));
+    let _ = (
+        rows::Deletion::parse(bytes),
+        rows::parse_lease_row(bytes),
+        rows::parse_expiry_row(bytes),
+        rows::parse_session_row(bytes),
+    );
     if let Some(applied) = rows::parse_applied(bytes) {
         let again = postcard::to_stdvec(&applied).expect("it is written");
         assert_eq!(rows::parse_applied(&again), Some(applied));
     }
     if let Some(found) = rows::parse_row(&Bytes::copy_from_slice(bytes)) {
-        assert_eq!(rows::parse_value(bytes, false).as_ref(), Some(&found));
-        assert_eq!(rows::encode_value(&found), bytes);
+        let (head, _) = rows::parse_head(bytes).expect("a row has a head");
+        assert_eq!(
+            rows::parse_row(&rows::encode_value(head, found.content_type.as_deref(), &found.value)),
+            Some(found)
+        );
     }
+    // With the right length and checksum, so that the rest is parsed.
+    let (key, rest) = bytes.split_at(bytes.len() / 8);
+    let (row, previous) = rest.split_at(rest.len() / 2);
+    let mut record = Vec::new();
+    Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
+    for record in [Bytes::from(record), Bytes::copy_from_slice(bytes)] {
+        records(&record, 0).flatten().for_each(|parsed| drop(parsed.event(&record)));
+    }
+    same_again::<rows::Lease>(bytes);
     same_again::<Vec<Outcome>>(bytes);
 }
 
 pub(crate) fn row_samples() -> Vec<Vec<u8>> {
-    let versioned = |content_type: Option<&str>| Versioned {
-        value: Bytes::from_static(b"value"),
-        content_type: content_type.map(str::to_owned),
-        create_revision: 3,
-        modify_revision: 500,
-    };
-    let part = Part { index: 8, writes: 1, deleted: 300, prefix: "a/".into() };
+    let plain = Head { create: 3, modify: 500, version: 1, lease: None, address: None };
+    let part = Part { index: 8, writes: 1, deleted: 300, path: vec![true], ..Part::default() };
     let position = Some(Position { term: 2, index: 9 });
-    let applied = Applied { position, revision: 7, stamp_ms: 1_000, part: Some(part) };
+    let applied =
+        Applied { position, revision: 7, stamp_ms: 1_000, part: Some(part), history: Some(Default::default()) };
     let outcomes = vec![Outcome::Put { revision: 7, created: true }, Outcome::IdempotencyMismatch];
     vec![
-        rows::encode_value(&versioned(None)),
-        rows::encode_value(&versioned(Some("text/plain"))),
+        rows::encode_value(plain, None, b"value").to_vec(),
+        rows::encode_value(Head { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
         postcard::to_stdvec(&applied).unwrap(),
         postcard::to_stdvec(&outcomes).unwrap(),
         rows::expiry_row(77, "key"),

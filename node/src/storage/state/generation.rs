@@ -20,7 +20,7 @@ use muster_cluster::world;
 
 use super::engine::Engine;
 use super::rows::APPLIED;
-use super::{StateError, applied, intact};
+use super::{REPLACE, StateError, applied, intact};
 use crate::storage::log::{create_dir, sync_dir};
 use crate::storage::{OpenError, Position, exists, lock};
 
@@ -115,10 +115,15 @@ impl Generation {
         self.engine.as_ref().ok_or_else(|| StateError("the state is closed".to_owned()))
     }
 
+    /// The error for a row that cannot be parsed.
+    pub(super) fn unreadable(&self, row: &[u8]) -> StateError {
+        StateError(format!("{}: the row `{}` cannot be read; {REPLACE}", self.dir.display(), row.escape_ascii()))
+    }
+
     /// Syncs the names of all files. Some file systems free the space of deleted files only with this.
     pub(super) fn sync_names(&self) -> Result<(), StateError> {
         let synced = sync_dir(&self.dir.join("tables")).and_then(|()| sync_dir(&self.dir));
-        synced.map_err(|error| self.engine().map_or_else(|closed| closed, |engine| engine.error(&error.into())))
+        synced.map_err(|error| self.engine().map_or_else(|closed| closed, |engine| engine.error(error)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The state on disk: keys, the replicated configuration, outcomes for retries, and the position in the log.
+//! The state on disk: keys, their history, leases, the replicated configuration, outcomes for retries, and the position in the log.
 //!
 //! ```text
 //! apply(entry 7: put a) ──> one batch: row of a, position 7 ──> engine's memory ──> tables, some time later
@@ -6,10 +6,9 @@
 //! get(a)                ──> cache, else engine; beside the applier and without its lock
 //! ```
 //!
-//! - A batch contains complete entries and their position, so a crash loses whole entries from the end. The log replays
-//!   them.
+//! - A batch contains its position in the log, and a crash loses whole batches from the end. The log replays them.
 //! - The log is only purged up to the position that [`State::persist`] returned.
-//! - Readers see a batch completely or not at all.
+//! - Readers see a write completely or not at all.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,16 +23,21 @@ use tokio::sync::watch;
 
 use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, OpenError, Position};
-use crate::kv::{Outcome, Page, PageQuery, Versioned, Write};
+use crate::kv::lessor::Lessor;
+use crate::kv::{Outcome, ReadError, Versioned, Write};
 
 mod apply;
 mod cache;
 mod engine;
+mod event_log;
 mod garbage;
 mod generation;
+mod history;
 mod intact;
 mod pace;
 mod read;
+mod reader;
+mod record;
 mod rows;
 mod sessions;
 mod view;
@@ -48,8 +52,13 @@ mod tests;
 use apply::{Applier, ApplierState};
 pub(super) use cache::Cache;
 pub(super) use engine::{Engine, RowIter, Snapshot};
+pub(super) use event_log::{Contents, EventLog, Start};
 pub(super) use generation::{Generation, check_old_tables};
+pub use history::{Bookmark, Piece};
 pub(super) use read::applied;
+pub use reader::{Reader, Version};
+pub(super) use record::records;
+pub use rows::History;
 use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, Applied};
 use sessions::{Sessions, Uses};
@@ -74,14 +83,17 @@ pub struct State {
     staging: Mutex<()>,
     /// The applied position at the last call of [`Self::rest`].
     rested: Mutex<Option<Position>>,
-    /// A prefix delete is partly done, so readers need a snapshot to see its keys as deleted.
-    in_part: AtomicBool,
+    /// The cache may have only a part of a write, so readers need a snapshot.
+    avoid_cache: AtomicBool,
+    lessor: Mutex<Lessor>,
     progress: watch::Sender<Progress>,
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
     session_uses: Arc<Uses>,
-    /// Bytes that engines wrote which are no longer in use.
-    written_before: AtomicU64,
+    /// The size limit of the history in bytes.
+    history_limit: AtomicU64,
+    /// Bytes written to the event log, plus bytes written by engines that snapshots replaced.
+    written_beside: AtomicU64,
     applied_bytes: AtomicU64,
 }
 
@@ -94,6 +106,8 @@ pub struct Progress {
     pub revision: u64,
     /// The highest stamp of an applied entry, in milliseconds; 0: none had one.
     pub stamp_ms: u64,
+    /// The extent of the history; `None` before it has begun.
+    pub history: Option<History>,
 }
 
 /// The state cannot be read or written. One line that says what to do.
@@ -145,7 +159,10 @@ impl State {
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
         let damaged = |error: StateError| OpenError::Damaged(error.0);
         let applied = applied(&generation).map_err(damaged)?;
-        generation.engine().map_err(damaged)?.begin_at(applied.position);
+        let engine = generation.engine().map_err(damaged)?;
+        engine.begin_at(applied.position);
+        engine.events().open(applied.history.unwrap_or_default())?;
+        let lessor = read::lessor(&generation).map_err(damaged)?;
         let session_uses = Arc::<Uses>::default();
         let sessions = Sessions::load(&generation, session_uses.clone()).map_err(damaged)?;
         let configuration = read::configuration(&generation).map_err(damaged)?;
@@ -157,39 +174,48 @@ impl State {
             cache: Cache::new(Engine::row_cache_bytes(cache_bytes)),
             rested: Mutex::new(None),
             current: RwLock::new(Arc::new(generation)),
-            in_part: AtomicBool::new(applied.part.is_some()),
+            avoid_cache: AtomicBool::new(applied.is_amid_a_write()),
+            lessor: Mutex::new(lessor),
             staging: Mutex::new(()),
             applier: Mutex::new(ApplierState::new(applied, sessions)),
             progress: watch::Sender::new(progress),
             configuration: watch::Sender::new(Arc::new(configuration)),
             layout: watch::Sender::new(Arc::new(layout)),
             session_uses,
-            written_before: AtomicU64::new(0),
+            history_limit: AtomicU64::new(u64::MAX),
+            written_beside: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
         })
     }
 
     /// A key's value and a revision. The answer includes every write up to that revision.
-    pub fn get(&self, key: &str) -> Result<(Option<Versioned>, u64), StateError> {
+    pub fn get(&self, key: &[u8]) -> Result<(Option<Versioned>, u64), ReadError> {
         // Taken before the read, so that the answer includes all writes up to it.
         let revision = self.progress.borrow().revision;
-        let found = match self.in_part.load(Ordering::SeqCst) {
-            false => read::get(&self.cache, || self.generation(), key)?,
-            true => None,
-        };
-        match found {
-            Some(found) => {
-                let revision = revision.max(found.modify_revision);
-                Ok((Some(found), revision))
-            }
-            // A missing key has no revision, so read it from a snapshot that does.
-            None => read::get_at(&self.generation(), key),
+        let may_use_cache = || !self.avoid_cache.load(Ordering::SeqCst);
+        // The generation is taken after the cache was asked, so no row of a replaced one enters the cache.
+        let read = || read::row(&self.generation(), &rows::row(rows::KEY, key));
+        if may_use_cache()
+            && let Some(row) = self.cache.get_or_read(key, read)?
+            && may_use_cache()
+        {
+            let found = rows::parse_row(&row).ok_or_else(|| self.generation().unreadable(key))?;
+            let revision = revision.max(found.modify_revision);
+            return Ok((Some(found), revision));
         }
+        // A missing key has no revision, so read it from a snapshot that does.
+        let reader = self.reader()?;
+        Ok((reader.get(key, None)?, reader.revision()))
     }
 
-    /// A page of keys from one snapshot, and its revision.
-    pub fn page(&self, query: &PageQuery) -> Result<(Page, u64), StateError> {
-        read::page(&self.generation(), query)
+    /// A snapshot for reads. Copies nothing.
+    pub fn reader(&self) -> Result<Reader, ReadError> {
+        Reader::new(self.generation())
+    }
+
+    /// The deadlines of the leases. It has a lease before [`Self::progress`] names the entry that granted it.
+    pub fn lessor(&self) -> MutexGuard<'_, Lessor> {
+        self.lessor.lock()
     }
 
     /// Follows the applied position. It changes after readers can see the entries.
@@ -228,7 +254,9 @@ impl State {
         let mut applier = self.applier()?;
         let generation = self.generation();
         applier.ahead = true;
-        let mut batch = Applier::new(&generation, &self.cache, &self.in_part, &mut applier);
+        let history_end = |applied: &Applied| applied.history.map_or(0, |history| history.end);
+        let before = history_end(&applier.applied);
+        let mut batch = Applier::new(self, &generation, &mut applier);
         let outcomes = entries.iter().map(|entry| batch.apply(entry)).collect::<Result<Vec<_>, _>>()?;
         let configured = batch.commit()?;
         applier.ahead = false;
@@ -237,6 +265,7 @@ impl State {
         }
         let bytes: usize = entries.iter().map(|entry| entry.change.size()).sum();
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.written_beside.fetch_add(history_end(&applier.applied) - before, Ordering::Relaxed);
         self.progress.send_replace(publishable(&applier.applied));
         Ok(outcomes)
     }
@@ -270,7 +299,9 @@ impl State {
         let generation = self.generation();
         let snapshot = generation.engine()?.snapshot();
         let membership = snapshot.get(MEMBERSHIP)?;
-        Ok(SnapshotView { generation, snapshot, applied: applier.applied.position, membership })
+        let events = generation.engine()?.events().contents();
+        let history = applier.applied.history.map(|history| (history.oldest_event(), events));
+        Ok(SnapshotView { generation, snapshot, history, applied: applier.applied.position, membership })
     }
 
     /// Starts to receive a snapshot beside the state. Dropping the writer discards it. Blocks shortly.
@@ -284,7 +315,7 @@ impl State {
         };
         let generation =
             Generation::stage(&self.dir, number, self.cache_bytes).map_err(|error| StateError(error.to_string()))?;
-        Ok(SnapshotWriter::new(generation))
+        SnapshotWriter::new(generation)
     }
 
     /// Replaces the state by a received one. Reads in progress finish on the old one. Blocks.
@@ -294,23 +325,25 @@ impl State {
         let applied = applied(&generation)?;
         let sessions = Sessions::load(&generation, self.session_uses.clone())?;
         let (configuration, layout) = (read::configuration(&generation)?, read::layout(&generation)?);
+        let lessor = read::lessor(&generation)?;
         // Without space for the new name, the engine in use is out of space as well.
         let current = self.generation();
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
-            Ok(engine) => engine.error(&error.into()),
+            Ok(engine) => engine.error(error),
             Err(closed) => closed,
         })?;
         generation.engine()?.begin_at(applied.position);
         // Until the new engine is in place.
-        self.in_part.store(true, Ordering::SeqCst);
+        self.avoid_cache.store(true, Ordering::SeqCst);
         let old = {
             let mut current = self.current.write();
-            self.written_before.fetch_add(current.engine().map_or(0, Engine::written), Ordering::Relaxed);
+            self.written_beside.fetch_add(current.engine().map_or(0, Engine::written), Ordering::Relaxed);
             std::mem::replace(&mut *current, Arc::new(generation))
         };
         // Readers of the old one have older tickets, and cannot fill the cache.
         self.cache.clear();
-        self.in_part.store(applied.part.is_some(), Ordering::SeqCst);
+        self.avoid_cache.store(applied.is_amid_a_write(), Ordering::SeqCst);
+        *self.lessor() = lessor;
         old.doom();
         drop(old);
         #[cfg(simulated)]
@@ -331,9 +364,6 @@ impl State {
     /// Frees memory and disk space if nothing was applied since the last call. Flushes the engine's memory if that is
     /// worth a table, and merges tables that hold enough garbage. Call it every few seconds.
     pub fn rest(&self, disk: DiskState) -> Result<(), StateError> {
-        if self.ran_out_of_space() {
-            return Ok(());
-        }
         let generation = self.generation();
         if disk.space != DiskSpace::Ok {
             generation.sync_names()?;
@@ -374,7 +404,7 @@ impl State {
         self.generation().engine().is_ok_and(Engine::ran_out)
     }
 
-    /// Bytes on disk, approximately.
+    /// Bytes of the tables.
     pub fn bytes(&self) -> u64 {
         self.generation().engine().map_or(0, Engine::bytes)
     }
@@ -382,7 +412,7 @@ impl State {
     /// Bytes written to the disk since the start.
     pub fn written(&self) -> u64 {
         let current = self.current.read();
-        self.written_before.load(Ordering::Relaxed) + current.engine().map_or(0, Engine::written)
+        self.written_beside.load(Ordering::Relaxed) + current.engine().map_or(0, Engine::written)
     }
 
     /// Bytes of keys and values in the writes that were applied since the start.
@@ -428,5 +458,10 @@ impl Drop for State {
 }
 
 fn publishable(applied: &Applied) -> Progress {
-    Progress { applied: applied.position, revision: applied.revision, stamp_ms: applied.stamp_ms }
+    Progress {
+        applied: applied.position,
+        revision: applied.revision,
+        stamp_ms: applied.stamp_ms,
+        history: applied.history,
+    }
 }

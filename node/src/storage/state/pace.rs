@@ -10,11 +10,13 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant, SystemTime};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+
+use super::rows::{DELETED, Deletion};
 
 /// 2 MiB: a disk writes them in about 10 ms.
 const STEP: usize = 2 << 20;
@@ -86,7 +88,17 @@ impl Steps {
 
 /// The tree shows each merged row to a filter.
 #[derive(Debug)]
-pub(super) struct Merges(pub(super) Arc<Pace>);
+pub(super) struct Merges {
+    pub(super) pace: Arc<Pace>,
+    /// The revision before which the event log may be deleted.
+    pub(super) retired: Arc<AtomicU64>,
+}
+
+/// Paces a merge, and removes the deletions that the history no longer needs.
+struct Merge {
+    steps: Steps,
+    retired: u64,
+}
 
 impl Factory for Merges {
     fn name(&self) -> &'static str {
@@ -94,16 +106,23 @@ impl Factory for Merges {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.0.steps())
+        Box::new(Merge { steps: self.pace.steps(), retired: self.retired.load(SeqCst) })
     }
 }
 
-impl CompactionFilter for Steps {
+impl CompactionFilter for Merge {
     fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.pace.ended.load(Relaxed) {
+        if self.steps.pace.ended.load(Relaxed) {
             return Err(io::Error::from(ErrorKind::Interrupted).into());
         }
-        self.wrote(row.key().len() + row.value()?.len())?;
-        Ok(Verdict::Keep)
+        let value = row.value()?;
+        self.steps.wrote(row.key().len() + value.len())?;
+        let deletion = Deletion::parse(&value).filter(|_| row.key().first() == Some(&DELETED));
+        // This may uncover an older deletion of the key, which readers ignore as well.
+        Ok(if deletion.is_some_and(|deletion| deletion.revision < self.retired) {
+            Verdict::Destroy
+        } else {
+            Verdict::Keep
+        })
     }
 }

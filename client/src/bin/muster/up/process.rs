@@ -16,7 +16,7 @@ use crate::failure::{Failure, Status};
 
 /// Run a program that ends when its parent does
 ///
-/// `up` starts its processes through this command, so that they end even if it is killed. Only the new process itself
+/// `up` and `lock` start their processes through this command, so that these end even after SIGKILL. Only the new process itself
 /// can ask the kernel for that without unsafe code.
 #[derive(Debug, Args)]
 pub(crate) struct Tied {
@@ -29,7 +29,8 @@ impl Tied {
     pub(crate) fn run(self) -> Result<(), Failure> {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
         let Some((program, args)) = self.command.split_first() else { return Ok(()) };
-        Err(std::process::Command::new(program).args(args).exec().into())
+        let error = std::process::Command::new(program).args(args).exec();
+        Err(Failure::new(Status::Failed, format!("{} cannot be started: {error}", program.display())))
     }
 }
 

@@ -20,11 +20,11 @@ fn memory_is_flushed_at_rest() {
     let resting = tables();
     state.rest(DiskState::default()).unwrap();
     assert_eq!(tables(), resting, "nothing to do");
-    let before = state.page(&everything()).unwrap();
+    let before = page(&state, &everything());
     drop(state);
     let state = open(&dir);
-    assert_eq!(state.page(&everything()).unwrap(), before);
-    assert_eq!(before.0.items.len(), 2000);
+    assert_eq!(page(&state, &everything()), before);
+    assert_eq!(before.items.len(), 2000);
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn a_failed_flush_is_reported_with_its_cause_and_reads_go_on() {
     }
     assert!(state.apply(&[entry(2, 0, vec![plain(put("k", "w"))])]).is_err());
     assert_eq!((state.persisted_position(), state.ran_out_of_space()), (None, false));
-    assert_eq!(state.get("k").unwrap().0.unwrap().value, "v");
-    let said = |error: lsm_tree::Error| engine.error(&error).to_string();
+    assert_eq!(state.get(b"k").unwrap().0.unwrap().value, "v");
+    let said = |error: lsm_tree::Error| engine.error(error).to_string();
     assert!(said(lsm_tree::Error::Unrecoverable).contains("an empty one"));
     assert!(!state.ran_out_of_space());
     said(std::io::Error::from(std::io::ErrorKind::StorageFull).into());
@@ -80,7 +80,7 @@ fn nothing_waits_while_the_list_of_tables_is_synced() {
     let generation = state.generation();
     let syncing = generation.engine().unwrap().tree().get_version_history_lock();
     apply(&state, 2, 0, plain(put("new", "2")));
-    assert_eq!(state.get("old").unwrap().0.unwrap().value, "1");
+    assert_eq!(state.get(b"old").unwrap().0.unwrap().value, "1");
     assert_eq!(keys(&state, &everything()), ["new", "old"]);
     drop(syncing);
 }
@@ -106,7 +106,7 @@ fn merged_tables_are_deleted_after_the_last_reader() {
         assert!(Instant::now() < deadline, "{} tables are left", on_disk());
         std::thread::yield_now();
     }
-    assert_eq!(state.get("k").unwrap().0.unwrap().value, "20");
+    assert_eq!(state.get(b"k").unwrap().0.unwrap().value, "20");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn deleted_values_free_their_space_at_rest() {
     let table_bytes = || state.bytes();
     let before = table_bytes();
     for index in 0..99 {
-        let delete = Operation::Delete { key: format!("{index}"), condition: Condition::Always };
+        let delete = Operation::Delete(format!("{index}").into(), Condition::Always);
         apply(&state, 100 + index, 1, plain(delete));
     }
     let disk = DiskState { free_bytes: 1 << 30, ..DiskState::default() };

@@ -6,11 +6,12 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Idempotency, Operation};
+use crate::kv::{ClusterOperation, Command, Condition, Idempotency, Keys, Operation, Page, PageQuery, Put};
 
 mod engine;
+mod history;
 mod model;
-mod prefixes;
+mod random;
 mod reads;
 mod starts;
 mod writes;
@@ -22,12 +23,18 @@ pub(super) fn open(dir: &TempDir) -> State {
 }
 
 pub(super) fn put(key: &str, value: &str) -> Operation {
-    let (key, value) = (key.to_owned(), Bytes::copy_from_slice(value.as_bytes()));
-    Operation::Put { key, value, content_type: Some("text/plain".into()), condition: Condition::Always }
+    Put { content_type: Some("text/plain".into()), ..Put::new(key.to_owned(), value.to_owned()) }.into()
 }
 
 fn delete_prefix(prefix: &str) -> Operation {
-    Operation::DeletePrefix { prefix: prefix.into() }
+    Operation::DeletePrefix(prefix.to_owned().into())
+}
+
+/// A state whose history has begun with the entry 0.
+fn with_history(dir: &TempDir) -> State {
+    let state = open(dir);
+    apply(&state, 0, 0, ClusterOperation::BeginHistory.into());
+    state
 }
 
 fn plain(operation: impl Into<Write>) -> Write {
@@ -47,12 +54,16 @@ fn apply(state: &State, index: u64, stamp_ms: u64, write: Write) -> Outcome {
     state.apply(&[entry(index, stamp_ms, vec![write])]).unwrap().remove(0).remove(0)
 }
 
+fn page(state: &State, query: &PageQuery) -> Page {
+    state.reader().unwrap().page(query).unwrap()
+}
+
 fn keys(state: &State, query: &PageQuery) -> Vec<String> {
-    state.page(query).unwrap().0.items.into_iter().map(|(key, _)| key).collect()
+    page(state, query).items.iter().map(|(key, _)| key.escape_ascii().to_string()).collect()
 }
 
 fn everything() -> PageQuery {
-    PageQuery { prefix: String::new(), start_after: None, limit: usize::MAX, keys_only: false }
+    Keys::ALL.into()
 }
 
 /// Kills the process, starts it again, and replays the lost entries.

@@ -1,144 +1,300 @@
-//! The state against a model, through restarts and crashes.
+//! The reference model: the log keyspace as one would write it down on paper. It keeps a full copy of the keys for each
+//! revision, and shares no logic with the state.
 
 use std::collections::BTreeMap;
 
-use proptest::prelude::*;
+use muster_client::api::txn::Relation;
 
 use super::*;
 use crate::kv::memory::REMEMBERED_MS;
+use crate::kv::{Compare, Cursor, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
 
-#[derive(Debug, Clone)]
-enum Step {
-    Write { key: u8, kind: u8, retry: Option<u8> },
-    Cut,
-    Restart,
-    Crash,
-}
+pub(super) type Store = BTreeMap<Bytes, Versioned>;
 
-fn step() -> impl Strategy<Value = Step> {
-    let write =
-        (0u8..6, 0u8..7, prop::option::of(0u8..5)).prop_map(|(key, kind, retry)| Step::Write { key, kind, retry });
-    prop_oneof![30 => write, 4 => Just(Step::Cut), 1 => Just(Step::Restart), 1 => Just(Step::Crash)]
-}
-
-/// The state as one would write it down on paper.
 #[derive(Default)]
-struct Model {
-    keys: BTreeMap<String, (Bytes, u64, u64)>,
+pub(super) struct Model {
+    pub(super) revision: u64,
+    /// `None` before the history has begun.
+    pub(super) floor: Option<u64>,
+    /// The first revision from which all events exist.
+    pub(super) complete_from: u64,
+    pub(super) stores: BTreeMap<u64, Store>,
+    pub(super) events: Vec<Event>,
+    /// The index of the entry that granted or renewed each lease. Leases of keys with a TTL are not in here.
+    pub(super) leases: BTreeMap<LeaseId, u64>,
+    /// The results of the last transaction.
+    pub(super) results: Vec<StepResult>,
     remembered: BTreeMap<String, (u64, Outcome, u64)>,
-    revision: u64,
+    /// The keys and the events of the write in progress.
+    next: (Store, Vec<Event>),
+}
+
+/// The state picks the id of a key's own lease. The model uses this one for all of them.
+pub(super) const OF_A_KEY: LeaseId = LeaseId(std::num::NonZeroU64::MAX);
+
+fn is_in(keys: &Keys, key: &Bytes) -> bool {
+    match keys {
+        Keys::One(one) => key == one,
+        Keys::Prefix(prefix) => key.get(..prefix.len()) == Some(&prefix[..]),
+        Keys::Range { start, end: Some(end) } => start <= key && key < end,
+        Keys::Range { start, end: None } => start <= key,
+    }
+}
+
+fn holds(store: &Store, compare: &Compare) -> bool {
+    let mut found: Vec<_> =
+        store.iter().filter(|(key, _)| is_in(&compare.keys, key)).map(|(_, found)| Some(found)).collect();
+    found.resize(found.len().max(1), None);
+    found.into_iter().all(|found| {
+        let order = match (&compare.field, found) {
+            (Field::Value(_), None) => return false,
+            (Field::Value(value), Some(found)) => found.value.cmp(value),
+            (Field::Create(given) | Field::Modify(given) | Field::Version(given) | Field::Lease(given), None) => {
+                0.cmp(given)
+            }
+            (Field::Create(given), Some(found)) => found.create_revision.cmp(given),
+            (Field::Modify(given), Some(found)) => found.modify_revision.cmp(given),
+            (Field::Version(given), Some(found)) => found.version.cmp(given),
+            (Field::Lease(given), Some(found)) => found.lease.map_or(0, |lease| lease.0.get()).cmp(given),
+        };
+        match compare.relation {
+            Relation::Equal => order.is_eq(),
+            Relation::NotEqual => order.is_ne(),
+            Relation::Less => order.is_lt(),
+            Relation::Greater => order.is_gt(),
+        }
+    })
+}
+
+fn flatten<'a>(store: &Store, txn: &'a Txn, path: &mut Vec<bool>, steps: &mut Vec<&'a Step>) {
+    let succeeded = txn.compares.iter().all(|compare| holds(store, compare));
+    path.push(succeeded);
+    for step in if succeeded { &txn.then } else { &txn.otherwise } {
+        match step {
+            Step::Txn(nested) => flatten(store, nested, path, steps),
+            step => steps.push(step),
+        }
+    }
+}
+
+fn page_of(store: &Store, query: &PageQuery, revision: u64) -> Page {
+    let all = store.iter().filter(|(key, _)| is_in(&query.keys, key) && Some(*key) > query.start_after.as_ref());
+    let shown = |found: &Versioned| match query.keys_only {
+        true => Versioned { value: Bytes::new(), content_type: None, ..found.clone() },
+        false => found.clone(),
+    };
+    let items = all.clone().take(query.limit).map(|(key, found)| (key.clone(), shown(found))).collect();
+    Page { revision, items, more: all.count() > query.limit }
 }
 
 impl Model {
-    fn apply(&mut self, write: &Write, now: u64) -> Outcome {
+    /// The keys at a revision.
+    pub(super) fn at(&self, revision: u64) -> Store {
+        self.stores.range(..=revision).next_back().map(|(_, store)| store.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn page(&self, query: &PageQuery) -> Result<Page, Rejection> {
+        let revision = query.revision.unwrap_or(self.revision);
+        match self.oldest() {
+            oldest if revision < oldest => Err(Rejection::Compacted { oldest }),
+            _ => self.check(revision).map(|()| page_of(&self.at(revision), query, revision)),
+        }
+    }
+
+    /// The oldest revision that the node can read.
+    pub(super) fn oldest(&self) -> u64 {
+        self.floor.unwrap_or(0).max(self.complete_from.saturating_sub(1))
+    }
+
+    pub(super) fn events_of(&self, keys: &Keys, from: u64) -> Vec<Event> {
+        self.events.iter().filter(|event| event.at.revision >= from && is_in(keys, &event.key)).cloned().collect()
+    }
+
+    fn check(&self, revision: u64) -> Result<(), Rejection> {
+        match self.floor {
+            _ if revision > self.revision => Err(Rejection::Future { latest: self.revision }),
+            Some(oldest) if revision < oldest => Err(Rejection::Compacted { oldest }),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn apply(&mut self, write: &Write, position: Position, now: u64) -> Outcome {
+        self.results.clear();
         if let Some(idempotency) = &write.idempotency
             && let Some((digest, outcome, stamp)) = self.remembered.get(&idempotency.key)
             && now < stamp + REMEMBERED_MS
         {
             return if *digest == idempotency.digest { outcome.clone() } else { Outcome::IdempotencyMismatch };
         }
+        self.next = (self.at(self.revision), Vec::new());
         let outcome = match &write.command {
-            Command::Kv(operation) => self.operate(operation),
-            Command::Cluster(ClusterOperation::Configure { .. } | ClusterOperation::ChangeLayout { .. }) => {
-                Outcome::Configured
-            }
-            Command::Cluster(ClusterOperation::SkipRevisions { count }) => {
-                self.revision += count;
-                Outcome::Configured
-            }
+            Command::Kv(operation) => self.operate(operation, position),
+            Command::Cluster(operation) => self.administer(operation, position).map(|()| Outcome::Configured),
         };
+        let outcome = outcome.unwrap_or_else(Outcome::Rejected);
         if let Some(idempotency) = &write.idempotency {
             self.remembered.insert(idempotency.key.clone(), (idempotency.digest, outcome.clone(), now));
         }
         outcome
     }
 
-    fn operate(&mut self, operation: &Operation) -> Outcome {
+    fn administer(&mut self, operation: &ClusterOperation, position: Position) -> Result<(), Rejection> {
         match operation {
-            Operation::Put { key, value, condition, .. } => {
-                let old = self.keys.get(key).cloned();
-                let current = old.as_ref().map(|old| old.2);
-                if !condition.holds(current) {
-                    return Outcome::ConditionFailed { current };
+            ClusterOperation::BeginHistory if self.floor.is_none() => {
+                (self.complete_from, self.revision) = (self.revision + 1, self.revision.max(1));
+                self.floor = Some(self.revision);
+            }
+            ClusterOperation::SkipRevisions { count } => {
+                self.revision += count;
+                (self.floor, self.complete_from) = (self.floor.map(|_| self.revision), self.revision + 1);
+            }
+            ClusterOperation::Expire { term, seen, leases } if *term == position.term => {
+                for id in leases {
+                    if self.leases.get(id).is_some_and(|index| index <= seen) {
+                        self.revoke(*id)?;
+                    }
                 }
-                self.revision += 1;
-                let created = old.map_or(self.revision, |old| old.1);
-                self.keys.insert(key.clone(), (value.clone(), created, self.revision));
-                Outcome::Put { revision: self.revision, created: current.is_none() }
             }
-            Operation::Delete { key, condition } => {
-                let current = self.keys.get(key).map(|old| old.2);
-                if !condition.holds(current) {
-                    return Outcome::ConditionFailed { current };
+            ClusterOperation::Renew(id) => *self.leases.get_mut(id).ok_or(Rejection::NoLease(*id))? = position.index,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn operate(&mut self, operation: &Operation, position: Position) -> Result<Outcome, Rejection> {
+        let current = |key: &Bytes| self.next.0.get(key).map(|found| found.modify_revision);
+        Ok(match operation {
+            Operation::Put(Put { key, .. }, condition) | Operation::Delete(key, condition)
+                if !condition.holds(current(key)) =>
+            {
+                Outcome::ConditionFailed { current: current(key) }
+            }
+            Operation::Put(put, _) => {
+                self.check_put(put)?;
+                let created = self.put(put) == 0;
+                Outcome::Put { created, revision: self.finish() }
+            }
+            Operation::Delete(key, _) => {
+                Outcome::Deleted { existed: self.delete(|other, _| other == key) > 0, revision: self.finish() }
+            }
+            Operation::DeletePrefix(prefix) => Outcome::PrefixDeleted {
+                deleted: self.delete(|key, _| key.starts_with(prefix)),
+                revision: self.finish(),
+            },
+            Operation::Txn(txn) => self.run(txn)?,
+            Operation::Grant { id, .. } => {
+                let id = id.expect("the tests choose the ids");
+                if self.leases.contains_key(&id) {
+                    return Err(Rejection::LeaseExists(id));
                 }
-                self.revision += 1;
-                Outcome::Deleted { revision: self.revision, existed: self.keys.remove(key).is_some() }
+                self.leases.insert(id, position.index);
+                Outcome::Granted(id)
             }
-            Operation::DeletePrefix { prefix } => {
-                self.revision += 1;
-                let before = self.keys.len();
-                self.keys.retain(|key, _| !key.starts_with(prefix));
-                Outcome::PrefixDeleted { revision: self.revision, deleted: (before - self.keys.len()) as u64 }
+            Operation::Revoke(id) => Outcome::PrefixDeleted { deleted: self.revoke(*id)?, revision: self.revision },
+            Operation::Compact(revision) => {
+                self.check(*revision)?;
+                if self.floor.replace(*revision) == Some(*revision) {
+                    return Err(Rejection::Compacted { oldest: *revision });
+                }
+                Outcome::Configured
             }
+        })
+    }
+
+    fn run(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
+        let (mut path, mut steps, mut existed) = (Vec::new(), Vec::new(), Vec::new());
+        flatten(&self.next.0, txn, &mut path, &mut steps);
+        for step in &steps {
+            match step {
+                Step::Put(put) => self.check_put(put)?,
+                Step::Read(query) => query.revision.map_or(Ok(()), |revision| self.check(revision))?,
+                Step::Delete(_) | Step::Txn(_) => {}
+            }
+        }
+        for step in &steps {
+            let result = match step {
+                Step::Put(put) => StepResult::Existed(self.put(put)),
+                Step::Delete(keys) => StepResult::Existed(self.delete(|key, _| is_in(keys, key))),
+                Step::Read(query @ PageQuery { revision: Some(old), .. }) => {
+                    StepResult::Read(page_of(&self.at(*old), query, *old))
+                }
+                Step::Read(query) => StepResult::Read(page_of(&self.next.0, query, 0)),
+                Step::Txn(_) => unreachable!("they are flattened"),
+            };
+            existed.push(if let StepResult::Existed(count) = result { count } else { 0 });
+            self.results.push(result);
+        }
+        let revision = self.finish();
+        for result in &mut self.results {
+            if let StepResult::Read(page @ Page { revision: 0, .. }) = result {
+                page.revision = revision;
+            }
+        }
+        Ok(Outcome::Txn { revision, path, existed })
+    }
+
+    fn check_put(&self, put: &Put) -> Result<(), Rejection> {
+        match put.lifetime {
+            _ if (put.value.is_none() || put.lifetime == Lifetime::Unchanged)
+                && !self.next.0.contains_key(&put.key) =>
+            {
+                Err(Rejection::NoKey)
+            }
+            Lifetime::Lease(id) if !self.leases.contains_key(&id) => Err(Rejection::NoLease(id)),
+            _ => Ok(()),
         }
     }
-}
 
-fn write_of(key: u8, kind: u8, retry: Option<u8>, revision: u64) -> Write {
-    let key = format!("{}/{key}", key % 2);
-    let value = Bytes::from(format!("value at {revision}"));
-    let condition = match kind {
-        0 | 1 => Condition::Always,
-        2 => Condition::Absent,
-        3 => Condition::ModifiedAt(vec![revision, revision.saturating_sub(1)]),
-        _ => Condition::Exists,
-    };
-    let operation = match kind {
-        5 => Operation::Delete { key, condition: Condition::Always },
-        6 => delete_prefix(&key[..2]),
-        _ => Operation::Put { key, value, content_type: None, condition },
-    };
-    let idempotency =
-        retry.map(|retry| Idempotency { key: format!("retry {}", retry / 2), digest: u64::from(retry % 2) });
-    Write { command: Command::Kv(operation), idempotency }
-}
+    fn put(&mut self, put: &Put) -> u64 {
+        let (old, revision) = (self.next.0.get(&put.key).cloned(), self.revision + 1);
+        let kept = || old.clone().expect("that was checked");
+        let (value, content_type) = match &put.value {
+            Some(value) => (value.clone(), put.content_type.clone()),
+            None => (kept().value, kept().content_type),
+        };
+        let lease = match put.lifetime {
+            Lifetime::Unlimited => None,
+            Lifetime::Lease(id) => Some(id),
+            Lifetime::Ttl(_) => Some(OF_A_KEY),
+            Lifetime::Unchanged => kept().lease,
+        };
+        let create_revision = old.as_ref().map_or(revision, |old| old.create_revision);
+        let version = if self.floor.is_some() { old.as_ref().map_or(0, |old| old.version) + 1 } else { 1 };
+        self.change(
+            &put.key,
+            Some(Versioned { value, content_type, create_revision, modify_revision: revision, version, lease }),
+        );
+        old.is_some().into()
+    }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+    fn delete(&mut self, which: impl Fn(&Bytes, &Versioned) -> bool) -> u64 {
+        let doomed: Vec<Bytes> =
+            self.next.0.iter().filter(|(key, found)| which(key, found)).map(|(key, _)| key.clone()).collect();
+        doomed.iter().for_each(|key| self.change(key, None));
+        doomed.len() as u64
+    }
 
-    #[test]
-    fn whatever_is_applied_the_state_says_what_the_model_says(steps in prop::collection::vec(step(), 1..120)) {
-        let mut dir = tempfile::tempdir().unwrap();
-        let mut state = open(&dir);
-        let mut model = Model::default();
-        let mut log: Vec<Entry> = Vec::new();
-        let mut open_entry: Vec<Write> = Vec::new();
-        let mut expected = Vec::new();
-        for step in steps.into_iter().chain([Step::Cut]) {
-            // Each entry two and a half minutes behind the last, so that much is forgotten.
-            let now = log.len() as u64 * REMEMBERED_MS / 4;
-            match step {
-                Step::Write { key, kind, retry } => {
-                    let write = write_of(key, kind, retry, model.revision);
-                    expected.push(model.apply(&write, now));
-                    open_entry.push(write);
-                    continue;
-                }
-                Step::Cut => {}
-                Step::Restart => {
-                    drop(state);
-                    state = open(&dir);
-                }
-                Step::Crash => crash(&mut dir, &mut state, &log),
-            }
-            let next = entry(log.len() as u64, now, std::mem::take(&mut open_entry));
-            log.push(next.clone());
-            prop_assert_eq!(state.apply(&[next]).unwrap().remove(0), std::mem::take(&mut expected));
-            let (page, revision) = state.page(&everything()).unwrap();
-            let found: Vec<_> = page.items.into_iter()
-                .map(|(key, found)| (key, (found.value, found.create_revision, found.modify_revision))).collect();
-            prop_assert_eq!(found, model.keys.clone().into_iter().collect::<Vec<_>>());
-            prop_assert_eq!(revision, model.revision);
+    fn revoke(&mut self, id: LeaseId) -> Result<u64, Rejection> {
+        self.leases.remove(&id).ok_or(Rejection::NoLease(id))?;
+        let deleted = self.delete(|_, found| found.lease == Some(id));
+        self.finish();
+        Ok(deleted)
+    }
+
+    fn change(&mut self, key: &Bytes, current: Option<Versioned>) {
+        let (store, events) = &mut self.next;
+        let previous = store.remove(key);
+        store.extend(current.clone().map(|current| (key.clone(), current)));
+        let at = Cursor { revision: self.revision + 1, nth: events.len() as u64 };
+        events.push(Event { at, key: key.clone(), current, previous, encoded: Default::default() });
+    }
+
+    fn finish(&mut self) -> u64 {
+        if !self.next.1.is_empty() || self.floor.is_none() {
+            self.revision += 1;
+            self.stores.insert(self.revision, self.next.0.clone());
+            self.events.append(&mut self.next.1);
         }
+        self.revision
     }
 }

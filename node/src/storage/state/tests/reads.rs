@@ -9,9 +9,10 @@ fn pages_are_bounded_in_keys_and_bytes() {
     for (index, key) in (0..).zip(["a", "b/1", "b/2", "b/3", "c"]) {
         apply(&state, index, 0, plain(put(key, "value")));
     }
-    let query = |prefix: &str, start_after: Option<&str>, limit| PageQuery {
-        prefix: prefix.into(),
-        start_after: start_after.map(str::to_owned),
+    let query = |prefix: &'static str, start_after: Option<&'static str>, limit| PageQuery {
+        keys: Keys::Prefix(prefix.into()),
+        start_after: start_after.map(Bytes::from),
+        revision: None,
         limit,
         keys_only: true,
     };
@@ -19,14 +20,14 @@ fn pages_are_bounded_in_keys_and_bytes() {
     assert_eq!(keys(&state, &query("b/", Some("a"), 10)), ["b/1", "b/2", "b/3"]);
     assert_eq!(keys(&state, &query("b/", Some("b/1"), 10)), ["b/2", "b/3"]);
     assert_eq!(keys(&state, &query("b/", Some("c"), 10)), Vec::<String>::new());
-    let (page, revision) = state.page(&query("b/", None, 2)).unwrap();
-    assert!(page.more && page.items.len() == 2 && page.items[0].1.value.is_empty() && revision == 5);
-    assert!(!state.page(&query("b/", None, 3)).unwrap().0.more);
+    let two = page(&state, &query("b/", None, 2));
+    assert!(two.more && two.items.len() == 2 && two.items[0].1.value.is_empty() && two.revision == 5);
+    assert!(!page(&state, &query("b/", None, 3)).more);
     let large = "x".repeat(3 << 20);
     for (index, key) in (5..).zip(["l/1", "l/2", "l/3"]) {
         apply(&state, index, 0, plain(put(key, &large)));
     }
-    let page = state.page(&PageQuery { prefix: "l/".into(), keys_only: false, ..everything() }).unwrap().0;
+    let page = page(&state, &Keys::Prefix("l/".into()).into());
     assert!(page.more && page.items.len() == 1, "two of 3 MiB are more than a page");
 }
 
@@ -40,13 +41,13 @@ fn a_deleted_key_is_absent_at_the_revision_of_the_delete() {
             for revision in 1..=TIMES {
                 let write = match revision % 2 {
                     1 => plain(put("key", "value")),
-                    _ => plain(Operation::Delete { key: "key".to_owned(), condition: Condition::Always }),
+                    _ => plain(Operation::Delete("key".into(), Condition::Always)),
                 };
                 state.apply(&[entry(revision - 1, 0, vec![write])]).unwrap();
             }
         });
         while !writer.is_finished() {
-            let (found, revision) = state.get("key").unwrap();
+            let (found, revision) = state.get(b"key").unwrap();
             assert_eq!(found.is_some(), revision % 2 == 1, "{found:?} at {revision}");
         }
     });
@@ -65,7 +66,7 @@ fn readers_never_see_half_a_batch() {
                 let others = (1..LONG).map(|at| plain(put(&format!("other/{at}"), "value")));
                 let last = match index % 2 {
                     1 => plain(put("key", "value")),
-                    _ => plain(Operation::Delete { key: "key".to_owned(), condition: Condition::Always }),
+                    _ => plain(Operation::Delete("key".into(), Condition::Always)),
                 };
                 state.apply(&[entry(index, 0, others.chain([last]).collect())]).unwrap();
             }
@@ -77,7 +78,7 @@ fn readers_never_see_half_a_batch() {
             }
         });
         while !writer.is_finished() {
-            let (found, revision) = state.get("key").unwrap();
+            let (found, revision) = state.get(b"key").unwrap();
             assert_eq!(found.is_some(), revision / LONG % 2 == 1, "{found:?} at {revision}");
         }
     });

@@ -10,9 +10,14 @@ fn the_applied_position_of_older_releases_is_read() {
     // Position, revision, stamp, and a part without its prefix.
     let old =
         postcard::to_stdvec(&(Some(Position { term: 1, index: 2 }), 3u64, 4u64, Some((5u64, 6u64, 7u64)))).unwrap();
-    let part = Part { index: 5, writes: 6, deleted: 7, prefix: String::new() };
-    let expected =
-        Applied { position: Some(Position { term: 1, index: 2 }), revision: 3, stamp_ms: 4, part: Some(part) };
+    let part = Part { index: 5, writes: 6, deleted: 7, events: 7, ..Part::default() };
+    let expected = Applied {
+        position: Some(Position { term: 1, index: 2 }),
+        revision: 3,
+        stamp_ms: 4,
+        part: Some(part),
+        history: None,
+    };
     assert_eq!(rows::parse_applied(&old), Some(expected.clone()));
     assert_eq!(rows::parse_applied(&postcard::to_stdvec(&expected).unwrap()), Some(expected));
     assert_eq!(rows::parse_applied(&[0xff; 3]), None);
@@ -50,7 +55,7 @@ fn a_restart_applies_partly_applied_entries_again() {
     assert_eq!(state.progress().borrow().applied, Some(Position { term: 1, index: 2 }));
     assert_eq!(refused, [true; 3]);
     state.apply(&entries).unwrap();
-    assert!(state.get("new").unwrap().0.is_some());
+    assert!(state.get(b"new").unwrap().0.is_some());
 }
 
 #[test]
@@ -59,7 +64,7 @@ fn leftovers_of_other_engines_are_removed_at_the_start() {
     apply(&open(&dir), 0, 0, plain(put("k", "v")));
     fs::create_dir_all(dir.path().join("7/tables")).unwrap();
     let state = open(&dir);
-    assert!(state.get("k").unwrap().0.is_some());
+    assert!(state.get(b"k").unwrap().0.is_some());
     assert!(!dir.path().join("7").exists());
 }
 

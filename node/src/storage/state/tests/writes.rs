@@ -4,22 +4,17 @@ use super::*;
 use crate::kv::memory::REMEMBERED_MS;
 
 #[test]
-fn writes_in_one_entry_see_those_before_them() {
+fn before_the_history_writes_count_as_in_release_3_0() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(&dir);
-    let absent = |key: &str| match put(key, "x") {
-        Operation::Put { key, value, content_type, .. } => {
-            Operation::Put { key, value, content_type, condition: Condition::Absent }
-        }
-        other => other,
-    };
+    let absent = |key: &'static str| Operation::Put(Put::new(key, "x"), Condition::Absent);
     let writes = vec![
         plain(absent("a")),
         plain(absent("a")),
         plain(put("ab", "y")),
         plain(delete_prefix("a")),
         plain(absent("a")),
-        plain(Operation::Delete { key: "b".into(), condition: Condition::Always }),
+        plain(Operation::Delete("b".into(), Condition::Always)),
     ];
     let outcomes = state.apply(&[entry(0, 0, writes)]).unwrap().remove(0);
     let expected = [
@@ -31,9 +26,9 @@ fn writes_in_one_entry_see_those_before_them() {
         Outcome::Deleted { revision: 5, existed: false },
     ];
     assert_eq!(outcomes, expected);
-    let (found, revision) = state.get("a").unwrap();
+    let (found, revision) = state.get(b"a").unwrap();
     assert_eq!((found.unwrap().create_revision, revision), (4, 5));
-    assert_eq!(state.get("ab").unwrap(), (None, 5));
+    assert_eq!(state.get(b"ab").unwrap(), (None, 5));
 }
 
 #[test]
@@ -75,8 +70,7 @@ fn expired_records_are_removed_a_few_at_a_time() {
 #[test]
 fn no_write_gets_a_skipped_revision() {
     let dir = tempfile::tempdir().unwrap();
-    let put =
-        || Operation::Put { key: "k".into(), value: "v".into(), content_type: None, condition: Condition::Always };
+    let put = || put("k", "v");
     {
         let state = open(&dir);
         assert_eq!(apply(&state, 0, 0, plain(put())), Outcome::Put { revision: 1, created: true });

@@ -1,0 +1,136 @@
+//! `/leases` and `/locks/{name}`.
+
+use std::time::Duration;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_client::api::key::MAX_KEY;
+use muster_client::api::kv::{DeleteAnswer, MAX_PAGE, Value};
+use muster_client::api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
+use muster_client::api::quantity::Span;
+use muster_client::api::{ErrorCode, Key};
+
+use super::error::ApiError;
+use super::kv::{self, Options};
+use super::query::{self, Query};
+use super::state::AppState;
+use super::{answer, body, txn};
+use crate::kv::{Holder, LeaseId, Lifetime, LockLease, Operation, Written};
+
+/// `POST /leases`.
+pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let options = Options::only(request)?;
+    let (Grant { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
+    let mark = options.mark(request, &Operation::Grant { id: None, ttl_ms: millis(ttl.0)? })?;
+    Ok(answer::ok(&Granted { id: app.keyspace.grant(ttl.0, mark, options.timeout).await?, ttl }))
+}
+
+/// `POST /leases/{id}/renew`.
+pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let (id, timeout) = (id(raw_id)?, Query::only_timeout(request)?);
+    Ok(answer::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
+}
+
+/// `GET` and `HEAD /leases/{id}`.
+pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let (id, after, timeout) = (id(raw_id)?, query.key("start_after")?, query.timeout()?);
+    query.finish()?;
+    let (time, keys) = app.keyspace.lease(id, after.as_ref().map(Key::as_bytes), MAX_PAGE + 1, timeout).await?;
+    let more = keys.len() > MAX_PAGE;
+    let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
+    let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
+    let response = answer::ok(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
+    Ok(answer::counted(response, &app.outgoing)?)
+}
+
+/// `DELETE /leases/{id}`.
+pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let (revoke, options) = (Operation::Revoke(id(raw_id)?), Options::only(request)?);
+    let Written { revision, existed } = kv::write(app, request, revoke, options).await?;
+    let mut response = answer::ok(&Revoked { revision, deleted: existed });
+    answer::revision(response.headers_mut(), revision);
+    Ok(response)
+}
+
+/// `POST /locks/{name}`.
+pub(super) async fn lock(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let (name, timeout) = (name(raw_name)?, Query::only_timeout(request)?);
+    let (Acquire { ttl, lease, wait, value, text }, _) = body::json(app, request, payload, body::SHORT).await?;
+    let lease = match lifetime(ttl.map(|ttl| ttl.0), lease)? {
+        Lifetime::Ttl(ms) => LockLease::New(Duration::from_millis(ms)),
+        Lifetime::Lease(id) => LockLease::Given(id),
+        _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
+    };
+    let (value, wait) = (
+        txn::value(value, text)?.unwrap_or_default(),
+        query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?,
+    );
+    let _aside = app.admission.await_others()?;
+    match app.keyspace.lock(&name, (lease, value), wait, timeout).await? {
+        Some(holder) => Ok(held(holder)),
+        None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
+    }
+}
+
+/// `GET` and `HEAD /locks/{name}`.
+pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+    let holder = app.keyspace.holder(&name(raw_name)?, Query::only_timeout(request)?).await?;
+    holder.map(held).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
+}
+
+/// `DELETE /locks/{name}?token=T`.
+pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let (name, token, timeout) = (name(raw_name)?, query.number("token")?, query.timeout()?);
+    query.finish()?;
+    let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
+    match app.keyspace.unlock(&name, token, timeout).await? {
+        Some(revision) => Ok(answer::ok(&DeleteAnswer { key: name, revision, existed: true })),
+        None => {
+            let message =
+                format!("no client holds the lock with the token {token}: it was released, or its lease has ended");
+            Err(ApiError::new(ErrorCode::NotFound, message))
+        }
+    }
+}
+
+fn held(Holder { token, lease, key, value }: Holder) -> HttpResponse {
+    answer::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) })
+}
+
+/// The name of a lock. Its keys must not be too long.
+fn name(raw: &str) -> Result<Key, ApiError> {
+    /// Escaping can triple the length. The rest is for the prefix and the id of the lease.
+    const LONGEST: usize = MAX_KEY / 4;
+    let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= LONGEST);
+    name.ok_or_else(|| ApiError::bad_request(format!("the name of a lock is like a key, and has 1 to {LONGEST} bytes")))
+}
+
+/// Parses the id of a lease.
+pub(super) fn id(raw: &str) -> Result<LeaseId, ApiError> {
+    raw.parse().map_err(|error| ApiError::bad_request(format!("{error}")))
+}
+
+/// Checks the `ttl` and the `lease` of a key.
+pub(super) fn lifetime(ttl: Option<Duration>, lease: Option<LeaseId>) -> Result<Lifetime, ApiError> {
+    match (ttl, lease) {
+        (None, None) => Ok(Lifetime::Unlimited),
+        (Some(ttl), None) => millis(ttl).map(Lifetime::Ttl),
+        (None, Some(id)) => Ok(Lifetime::Lease(id)),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`ttl` and `lease` cannot be combined")),
+    }
+}
+
+fn millis(ttl: Duration) -> Result<u64, ApiError> {
+    if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
+        let (given, least, most) = (Span(ttl), Span(MIN_TTL), Span(MAX_TTL));
+        return Err(ApiError::bad_request(format!("invalid `ttl` {given}: it must be {least} to {most}")));
+    }
+    Ok(ttl.as_millis() as u64)
+}

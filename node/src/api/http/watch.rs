@@ -1,0 +1,245 @@
+//! `/watch`: Server-Sent Events, or a long poll with `wait`.
+//!
+//! ```text
+//! event: progress                          always the first, so that a client knows where the watch begins
+//! data: {"revision":6,"leader":"..."}
+//! id: 6
+//!
+//! event: delete                            no id: another event of revision 7 follows
+//! data: {"type":"delete","key":"a",...}
+//!
+//! event: put
+//! data: {"type":"put","key":"b",...}
+//! id: 7
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::http::{StatusCode, header};
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use muster_client::api::watch::{self as json, Events, Progress};
+use muster_client::api::{ErrorCode, Key};
+use serde::Serialize;
+use tokio::time::{Instant, sleep_until};
+
+use super::error::ApiError;
+use super::query::{self, Query};
+use super::state::AppState;
+use super::{answer, kv};
+use crate::kv::watch::Watcher;
+use crate::kv::{Event, Keys, ReadError};
+
+/// 10 s: proxies close a connection that is silent for a minute, and some for half of that.
+const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
+const SHORTEST_PROGRESS: Duration = Duration::from_millis(100);
+/// A long poll ends with the revision that brings it to 1 MiB.
+const POLL_BYTES: usize = 1 << 20;
+/// A long poll may take one second longer than its `wait` to read old events.
+const CATCH_UP: Duration = Duration::from_secs(1);
+/// 32 MiB: a larger revision needs a stream.
+const LARGEST_POLL: usize = 32 << 20;
+/// 512 bytes hold an event with a value of 256.
+const USUAL_EVENT: usize = 512;
+/// A watch does not copy an event of more than 64 KiB. So a thousand watches need its memory only once.
+const SHARED_EVENT: usize = 64 << 10;
+const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// `GET /watch`.
+pub(super) async fn get(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    match start(app, request).await {
+        // After any status but 200, a browser gives up and tells the page nothing.
+        Err(error) if request.headers().contains_key(LAST_EVENT_ID) && is_for_the_page(&error) => {
+            Ok(HttpResponse::Ok().insert_header(EVENT_STREAM).body(final_event(&error)))
+        }
+        started => started,
+    }
+}
+
+fn is_for_the_page(error: &ApiError) -> bool {
+    matches!(error.status(), StatusCode::GONE | StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+}
+
+async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let (keys, previous, wait) = (keys(&mut query)?, query.flag("previous")?, query.wait("wait")?);
+    let from = resumed(request)?.or(query.number("from")?);
+    let (every, freshness, timeout) =
+        (query.wait("progress")?.unwrap_or(DEFAULT_PROGRESS), query.freshness()?, query.timeout()?);
+    query.finish()?;
+    if every < SHORTEST_PROGRESS {
+        return Err(query::bad("progress", &format!("{every:?}"), "the minimum is 100ms"));
+    }
+    let (began, aside) = (Instant::now(), kv::aside(app, freshness)?);
+    let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    drop(aside);
+    if let Some(wait) = wait {
+        return poll(app, watcher, previous, began + wait).await;
+    }
+    let watch = Stream { app: app.clone(), watcher, previous, every, progress_at: began, ready: VecDeque::new() };
+    let pieces = stream::unfold(Some(watch), async |watch| {
+        let mut watch = watch?;
+        Some(match watch.next().await {
+            Ok(piece) => (piece, Some(watch)),
+            Err(error) => (final_event(&error), None),
+        })
+    });
+    let mut head = HttpResponse::Ok();
+    // nginx would hold the events back.
+    head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
+    Ok(muster_listener::endless(head, pieces.boxed_local())?)
+}
+
+fn keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
+    match (query.key("key")?, query.key("prefix")?, query.key("start")?, query.key("end")?) {
+        (Some(key), None, None, None) => Ok(Keys::One(Key::new(key)?.into())),
+        (None, prefix, None, None) => Ok(Keys::Prefix(prefix.unwrap_or_default().into())),
+        (None, None, start, end) => match (start.unwrap_or_default(), end) {
+            (start, Some(end)) if end <= start => {
+                Err(ApiError::bad_request("the range is empty: `end` must be after `start`"))
+            }
+            (start, end) => Ok(Keys::Range { start: start.into(), end: end.map(Into::into) }),
+        },
+        _ => Err(ApiError::bad_request("a watch has `key`, or `prefix`, or `start` and `end`")),
+    }
+}
+
+/// The revision after `Last-Event-ID`.
+fn resumed(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+    let next = |id: &header::HeaderValue| id.to_str().ok()?.parse::<u64>().ok()?.checked_add(1);
+    let invalid = || ApiError::bad_request("Last-Event-ID must be the `id` of an event, which is a revision");
+    request.headers().get(LAST_EVENT_ID).map(|id| next(id).ok_or_else(invalid)).transpose()
+}
+
+/// Waits for events, and answers with whole revisions.
+async fn poll(app: &AppState, mut watcher: Watcher, previous: bool, until: Instant) -> Result<HttpResponse, ApiError> {
+    let _aside = app.admission.await_others()?;
+    let (mut events, mut bytes, latest) = (Vec::<json::Event>::new(), 0, app.keyspace.revision());
+    loop {
+        let progress = watcher.progress();
+        // Even a poll that does not wait looks at the history that this node has.
+        let until = match events.last().map(json::Event::revision) {
+            Some(last) if last > progress => None,
+            None if progress < latest && Instant::now() < until + CATCH_UP => Some(until + CATCH_UP),
+            None if Instant::now() < until => Some(until),
+            _ => return polled(app, Events { next: progress + 1, events }),
+        };
+        let next = tokio::select! {
+            next = watcher.step() => next?,
+            () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
+            stopping = app.keyspace.stopped() => return Err(stopping.into()),
+        };
+        for event in next {
+            if bytes > POLL_BYTES && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision) {
+                return polled(app, Events { next: event.at.revision, events });
+            }
+            bytes += encoded(app, &event, previous)?.len();
+            events.push(to_json(&event, previous));
+        }
+        if let Some(next) = events.last().map(json::Event::revision).filter(|_| bytes > LARGEST_POLL) {
+            events.retain(|event| event.revision() < next);
+            if !events.is_empty() {
+                return polled(app, Events { next, events });
+            }
+            let message = "the next revision is too large for a long poll; watch without `wait`";
+            return Err(ReadError::TooLarge(message.to_owned()).into());
+        }
+    }
+}
+
+fn polled(app: &AppState, events: Events) -> Result<HttpResponse, ApiError> {
+    Ok(answer::counted(answer::ok(&events), &app.outgoing)?)
+}
+
+/// An open stream of events.
+struct Stream {
+    app: Arc<AppState>,
+    watcher: Watcher,
+    previous: bool,
+    /// The time between two `progress` events.
+    every: Duration,
+    progress_at: Instant,
+    /// Pieces that wait to be sent.
+    ready: VecDeque<Bytes>,
+}
+
+impl Stream {
+    /// The next piece of the body.
+    async fn next(&mut self) -> Result<Bytes, ApiError> {
+        if let Some(piece) = self.ready.pop_front() {
+            return Ok(piece);
+        }
+        let keyspace = &self.app.keyspace;
+        // The timer alone would not fire while the watch always has events.
+        let events = match Instant::now() >= self.progress_at {
+            true => None,
+            false => tokio::select! {
+                biased;
+                stopping = keyspace.stopped() => return Err(stopping.into()),
+                events = self.watcher.next() => Some(events?),
+                () = sleep_until(self.progress_at) => None,
+            },
+        };
+        let (mut piece, progress) = (Vec::new(), self.watcher.progress());
+        let end = |piece: &mut Vec<u8>, id: Option<u64>| {
+            piece.extend(id.into_iter().flat_map(|id| format!("id: {id}\n").into_bytes()));
+            piece.push(b'\n');
+        };
+        let Some(events) = events else {
+            self.progress_at = Instant::now() + self.every;
+            // A watch from a later revision has made no progress yet.
+            let revision = progress.min(keyspace.revision());
+            piece = message("progress", &Progress { revision, leader: keyspace.leader() });
+            end(&mut piece, (revision == progress).then_some(revision));
+            return Ok(piece.into());
+        };
+        piece.reserve(events.len() * USUAL_EVENT);
+        for (at, event) in events.iter().enumerate() {
+            let (revision, lines) = (event.at.revision, encoded(&self.app, event, self.previous)?);
+            let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
+            if lines.len() > SHARED_EVENT {
+                self.ready.extend([self.app.events.counted(std::mem::take(&mut piece).into())?, lines.clone()]);
+            } else {
+                piece.extend_from_slice(lines);
+            }
+            end(&mut piece, is_last.then_some(revision));
+        }
+        self.ready.push_back(self.app.events.counted(piece.into())?);
+        Ok(self.ready.pop_front().unwrap_or_default())
+    }
+}
+
+fn to_json(event: &Event, previous: bool) -> json::Event {
+    answer::event(&event.key, event.at.revision, event.current.as_ref(), event.previous.as_ref().filter(|_| previous))
+}
+
+/// The lines `event` and `data` of an event. All watches share them.
+fn encoded<'a>(app: &AppState, event: &'a Event, previous: bool) -> Result<&'a Bytes, ApiError> {
+    let shared = &event.encoded[usize::from(previous)];
+    if let Some(lines) = shared.get() {
+        return Ok(lines);
+    }
+    let name = if event.current.is_some() { "put" } else { "delete" };
+    let lines = app.events.counted(message(name, &to_json(event, previous)).into())?;
+    Ok(shared.get_or_init(|| lines))
+}
+
+/// The event with which a stream ends.
+fn final_event(error: &ApiError) -> Bytes {
+    let body = error.body();
+    let name = if body.error.code == ErrorCode::Compacted { "compacted" } else { "error" };
+    [&message(name, &body)[..], b"retry: 1000\n\n"].concat().into()
+}
+
+fn message(name: &str, data: &impl Serialize) -> Vec<u8> {
+    let mut lines = Vec::with_capacity(USUAL_EVENT);
+    lines.extend_from_slice(["event: ", name, "\ndata: "].concat().as_bytes());
+    // Our own types have text keys, and a vector takes all bytes.
+    let _: Result<_, _> = serde_json::to_writer(&mut lines, data);
+    lines.push(b'\n');
+    lines
+}

@@ -1,0 +1,146 @@
+//! The deadlines of leases. Time is an argument.
+//!
+//! Every node has a lessor and starts a lease's time when it applies the grant. Only the leader's lessor hears of all
+//! renewals, and only the leader ends leases.
+//!
+//! | lease | a renewal | a new leader |
+//! |---|---|---|
+//! | short | is known to the leader alone | starts the whole time to live again |
+//! | long, or of a key with a TTL | is also written to the log | keeps its deadline |
+//!
+//! So no lease ends early, and frequent elections do not keep a long lease alive for ever.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::LeaseId;
+
+/// Five minutes. Clients renew a longer lease so seldom that the log can take each renewal.
+const LONG: Duration = Duration::from_secs(300);
+/// Three hundred years, more than etcd allows. A longer time could overflow the clock.
+const LONGEST: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
+
+/// The deadlines of all leases.
+#[derive(Debug, Default)]
+pub struct Lessor {
+    timers: HashMap<LeaseId, Timer>,
+    by_deadline: BTreeSet<(Instant, LeaseId)>,
+    /// The last term in which this node took over.
+    term: Option<u64>,
+}
+
+/// The time of one lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timer {
+    /// Its time to live.
+    pub ttl: Duration,
+    /// Whether the log has all its renewals.
+    pub is_logged: bool,
+    /// The lease may end from this moment on.
+    pub deadline: Instant,
+    /// The stamp of the entry that granted or last renewed it, in milliseconds.
+    stamp_ms: u64,
+}
+
+impl Timer {
+    /// Starts the time of a lease whose last entry in the log has this stamp.
+    pub fn new(ttl: Duration, is_of_a_key: bool, stamp_ms: u64, now: Instant) -> Self {
+        let ttl = ttl.min(LONGEST);
+        Self { ttl, is_logged: is_of_a_key || ttl >= LONG, deadline: now + ttl, stamp_ms }
+    }
+}
+
+impl Lessor {
+    /// Sets the timer of a lease; `None`: the lease has ended.
+    pub fn set(&mut self, id: LeaseId, timer: Option<Timer>) {
+        let old = match timer {
+            Some(timer) => self.timers.insert(id, timer),
+            None => self.timers.remove(&id),
+        };
+        if let Some(old) = old {
+            self.by_deadline.remove(&(old.deadline, id));
+        }
+        self.by_deadline.extend(timer.map(|timer| (timer.deadline, id)));
+    }
+
+    /// Takes over as the leader of a term, unless it has done so already. `stamp_ms` is the last applied stamp.
+    pub fn lead(&mut self, term: u64, stamp_ms: u64, now: Instant) {
+        if self.term >= Some(term) {
+            return;
+        }
+        self.term = Some(term);
+        for timer in self.timers.values_mut() {
+            let age = Duration::from_millis(stamp_ms.saturating_sub(timer.stamp_ms));
+            timer.deadline = match timer.is_logged {
+                // This node may have started long after the grant. Stamps never run faster than time.
+                true => timer.deadline.min(now + timer.ttl.saturating_sub(age)),
+                // The earlier leader may have renewed it just now.
+                false => now + timer.ttl,
+            };
+        }
+        self.by_deadline = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
+    }
+
+    /// The timer of a lease whose deadline has not come.
+    pub fn running(&self, id: LeaseId, now: Instant) -> Option<Timer> {
+        self.timers.get(&id).copied().filter(|timer| now < timer.deadline)
+    }
+
+    /// Starts the time of a lease again. After its deadline that is too late, because its expiry may be in the log.
+    pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Timer> {
+        let timer = self.running(id, now).map(|timer| Timer { deadline: now + timer.ttl, ..timer })?;
+        self.set(id, Some(timer));
+        Some(timer)
+    }
+
+    /// The leases whose deadline has come, the earliest first.
+    pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
+        self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
+    }
+
+    /// The number of leases.
+    pub fn count(&self) -> usize {
+        self.timers.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays `testdata/lessor.txt`. `UPDATE=1` rewrites its transcript.
+    #[test]
+    fn the_scenario_is_as_reviewed() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/lessor.txt");
+        let (written, start) = (std::fs::read_to_string(path).unwrap(), Instant::now());
+        let (mut lessor, mut now, mut stamp_ms, mut given) = (Lessor::default(), start, 0, String::new());
+        let seconds = |text: &str| Duration::from_secs(text.parse().unwrap());
+        for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
+            given += &format!("{line}\n");
+            match line.split(' ').collect::<Vec<_>>()[..] {
+                [">", "at", time] => now = start + seconds(time),
+                [">", "stamp", time] => stamp_ms = seconds(time).as_millis() as u64,
+                [">", kind @ ("grant" | "ttl"), id, ttl] => {
+                    lessor.set(id.parse().unwrap(), Some(Timer::new(seconds(ttl), kind == "ttl", stamp_ms, now)));
+                }
+                [">", "end", id] => lessor.set(id.parse().unwrap(), None),
+                [">", "lead", term] => lessor.lead(term.parse().unwrap(), stamp_ms, now),
+                [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {
+                    Some(timer) => {
+                        given += &format!("until {:?}, in the log: {}\n", timer.deadline - start, timer.is_logged)
+                    }
+                    None => given += "refused\n",
+                },
+                [">", "due"] => given += &format!("{:?}\n", lessor.due(now).map(|id| id.0).collect::<Vec<_>>()),
+                _ => assert!(line.starts_with('#'), "{line}"),
+            }
+        }
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::write(path, &given).unwrap();
+        } else {
+            assert!(given == written, "{path} differs; run with UPDATE=1 and review the diff:\n{given}");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Locks, made of keys, leases and watches.
+//!
+//! ```text
+//! _locks/backup/<lease A>   created at revision 7    holds the lock, with the token 7
+//! _locks/backup/<lease C>   created at revision 8    watches the key of A
+//! _locks/backup/<lease B>   created at revision 12   watches the key of C
+//! ```
+//!
+//! Each client puts a key with its lease, and the oldest key holds the lock. So clients get the lock in the order in
+//! which they asked, tokens grow, and a release wakes only one client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_client::api::Key;
+use muster_client::api::lease::lock_prefix;
+use muster_client::api::txn::Relation;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::service::Keyspace;
+use super::{
+    Compare, Field, Freshness, Keys, LeaseId, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
+    WriteError,
+};
+
+const LINEARIZABLE: Freshness = Freshness { linearizable: true, max_staleness: None, min_revision: None };
+
+/// A client that holds a lock or waits for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holder {
+    /// The fencing token: the create revision of its key.
+    pub token: u64,
+    /// Its lease.
+    pub lease: LeaseId,
+    /// Its key.
+    pub key: Bytes,
+    /// The value of that key.
+    pub value: Bytes,
+}
+
+/// The lease with which a client asks for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockLease {
+    /// A new lease with this time to live. The node renews it during the wait, and revokes it if the wait fails.
+    New(Duration),
+    /// A lease of the client. Its key stays in the queue if the wait fails, because another request may wait for it.
+    Given(LeaseId),
+}
+
+impl Keyspace {
+    /// Waits up to `wait` for a lock. `None`: another client still holds it. Each step may take `timeout`.
+    pub async fn lock(
+        &self,
+        name: &Key,
+        (lease, value): (LockLease, Bytes),
+        wait: Duration,
+        timeout: Duration,
+    ) -> Result<Option<Holder>, WriteError> {
+        let until = Instant::now() + wait;
+        let ttl = match lease {
+            LockLease::Given(id) => return self.queue_up(name, id, value, until, timeout).await,
+            LockLease::New(ttl) => ttl,
+        };
+        let id = self.grant(ttl, None, timeout).await?;
+        let renew = async {
+            loop {
+                sleep(ttl / 3).await;
+                // If the lease ends, the wait notices that when the key ahead changes.
+                let _: Result<_, _> = self.renew(id, timeout).await;
+            }
+        };
+        let locked = tokio::select! {
+            locked = self.queue_up(name, id, value, until, timeout) => locked,
+            never = renew => never,
+        };
+        let locked = match locked {
+            // The client gets the whole time to live.
+            Ok(Some(holder)) => self.renew(id, timeout).await.map(|_| Some(holder)).map_err(Into::into),
+            other => other,
+        };
+        if !matches!(locked, Ok(Some(_))) {
+            // Otherwise the lease expires.
+            let _: Result<_, _> = self.write(Operation::Revoke(id), None, timeout.min(ttl)).await;
+        }
+        locked
+    }
+
+    async fn queue_up(
+        &self,
+        name: &Key,
+        lease: LeaseId,
+        value: Bytes,
+        until: Instant,
+        timeout: Duration,
+    ) -> Result<Option<Holder>, WriteError> {
+        let key = Bytes::from(format!("{}{lease}", lock_prefix(name)));
+        let absent = Compare { keys: Keys::One(key.clone()), relation: Relation::Equal, field: Field::Create(0) };
+        let put = Step::Put(Put { lifetime: Lifetime::Lease(lease), ..Put::new(key.clone(), value) });
+        self.txn(Arc::new(Txn { compares: vec![absent], then: vec![put], otherwise: Vec::new() }), None, timeout)
+            .await?;
+        loop {
+            let (queue, revision) = self.queue(name, timeout).await?;
+            let place = queue.iter().position(|waiter| waiter.key == key);
+            let Some(ahead) = place.ok_or(WriteError::Rejected(Rejection::NoLease(lease)))?.checked_sub(1) else {
+                return Ok(queue.into_iter().next());
+            };
+            let keys = Keys::One(queue[ahead].key.clone());
+            let change =
+                async { self.watch(keys, Some(revision + 1), Freshness::default(), timeout).await?.next().await };
+            tokio::select! {
+                changed = timeout_at(until, change) => match changed {
+                    Err(_) => return Ok(None),
+                    Ok(Ok(_) | Err(ReadError::Rejected(_))) => {}
+                    Ok(Err(error)) => return Err(error.into()),
+                },
+                stopping = self.stopped() => return Err(stopping.into()),
+            }
+        }
+    }
+
+    /// The holder of a lock, if it has one.
+    pub async fn holder(&self, name: &Key, timeout: Duration) -> Result<Option<Holder>, ReadError> {
+        Ok(self.queue(name, timeout).await?.0.into_iter().next())
+    }
+
+    /// Releases a lock, and returns the revision of that. `None`: no client has this token any more.
+    pub async fn unlock(&self, name: &Key, token: u64, timeout: Duration) -> Result<Option<u64>, WriteError> {
+        let (queue, _) = self.queue(name, timeout).await?;
+        let Some(Holder { key, .. }) = queue.into_iter().find(|holder| holder.token == token) else { return Ok(None) };
+        let keys = Keys::One(key);
+        let same = Compare { keys: keys.clone(), relation: Relation::Equal, field: Field::Create(token) };
+        let txn = Txn { compares: vec![same], then: vec![Step::Delete(keys)], otherwise: Vec::new() };
+        let released = self.txn(Arc::new(txn), None, timeout).await?;
+        Ok((released.path == [true]).then_some(released.revision))
+    }
+
+    /// The clients of a lock in their order, and the revision at which that was so.
+    async fn queue(&self, name: &Key, timeout: Duration) -> Result<(Vec<Holder>, u64), ReadError> {
+        let prefix = Bytes::from(lock_prefix(name));
+        let (mut query, mut queue) = (PageQuery::from(Keys::Prefix(prefix.clone())), Vec::new());
+        loop {
+            let page = self.list(query.clone(), LINEARIZABLE, timeout).await?.data;
+            (query.start_after, query.revision) = (page.next(), Some(page.revision));
+            // The name counts, not the lease: a holder must not lose its lock unawares because it has put its key anew.
+            queue.extend(page.items.into_iter().filter_map(|(key, found)| {
+                let lease = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
+                Some(Holder { token: found.create_revision, lease, key, value: found.value })
+            }));
+            if !page.more {
+                queue.sort_by_key(|holder| holder.token);
+                return Ok((queue, page.revision));
+            }
+        }
+    }
+}

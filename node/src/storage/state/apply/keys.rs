@@ -1,0 +1,255 @@
+//! Changes keys. Each change writes the key's row and an event, and all changes of a write share one revision.
+
+use bytes::Bytes;
+
+use super::Applier;
+use crate::kv::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn};
+use crate::storage::state::StateError;
+use crate::storage::state::event_log::Start;
+use crate::storage::state::record::Record;
+use crate::storage::state::rows::{self, DELETED, Deletion, Head, KEY};
+
+/// Rows that are read at a time.
+pub(super) const AT_ONCE: usize = 1024;
+
+/// The conditions of a transaction may read 16 MiB of ranges. All writes wait for them, on every replica.
+const COMPARED_BYTES: usize = 16 << 20;
+
+/// The row of a key, and its numbers.
+type Row = (Bytes, Head);
+
+impl Applier<'_> {
+    pub(super) fn apply_operation(&mut self, operation: &Operation) -> Result<Outcome, StateError> {
+        Ok(match operation {
+            Operation::Put(put, condition) => {
+                let previous = self.row(&put.key)?;
+                let current = previous.as_ref().map(|(_, head)| head.modify);
+                if !condition.holds(current) {
+                    return Ok(Outcome::ConditionFailed { current });
+                }
+                if let Some(rejection) = self.rejection_of_put(put)? {
+                    return Ok(Outcome::Rejected(rejection));
+                }
+                self.put(put, previous)?;
+                Outcome::Put { revision: self.end_revision(), created: current.is_none() }
+            }
+            Operation::Delete(key, condition) => {
+                let previous = self.row(key)?;
+                let current = previous.as_ref().map(|(_, head)| head.modify);
+                if !condition.holds(current) {
+                    return Ok(Outcome::ConditionFailed { current });
+                }
+                previous.map(|previous| self.delete(key, previous)).transpose()?;
+                Outcome::Deleted { revision: self.end_revision(), existed: current.is_some() }
+            }
+            Operation::DeletePrefix(prefix) => {
+                let deleted = self.delete_all(&Keys::Prefix(prefix.clone()))?;
+                Outcome::PrefixDeleted { revision: self.end_revision(), deleted }
+            }
+            Operation::Txn(txn) => self.run(txn)?,
+            Operation::Grant { id: Some(id), .. } if self.lease(*id)?.is_some() => {
+                Outcome::Rejected(Rejection::LeaseExists(*id))
+            }
+            Operation::Grant { id, ttl_ms } => Outcome::Granted(self.grant(*id, *ttl_ms, false)?),
+            Operation::Revoke(id) => match self.lease(*id)? {
+                Some(lease) => {
+                    let deleted = self.revoke(*id, lease)?;
+                    Outcome::PrefixDeleted { revision: self.end_revision(), deleted }
+                }
+                None => Outcome::Rejected(Rejection::NoLease(*id)),
+            },
+            Operation::Compact(revision) => {
+                match (self.rejection_of_revision(*revision), &mut self.progress.applied.history) {
+                    (None, Some(history)) if history.floor < *revision => {
+                        history.floor = *revision;
+                        Outcome::Configured
+                    }
+                    (rejection, _) => {
+                        Outcome::Rejected(rejection.unwrap_or(Rejection::Compacted { oldest: *revision }))
+                    }
+                }
+            }
+        })
+    }
+
+    fn run(&mut self, txn: &Txn) -> Result<Outcome, StateError> {
+        if self.part.path.is_empty() {
+            let mut compared = 0;
+            let path = txn.choose(&mut |compare| self.holds(compare, &mut compared))?;
+            if compared > COMPARED_BYTES {
+                return Ok(Outcome::Rejected(Rejection::TooManyKeys));
+            }
+            for step in txn.steps(&path) {
+                let rejection = match step {
+                    Step::Put(put) => self.rejection_of_put(put)?,
+                    Step::Read(query) => query.revision.and_then(|revision| self.rejection_of_revision(revision)),
+                    Step::Delete(_) | Step::Txn(_) => None,
+                };
+                if let Some(rejection) = rejection {
+                    return Ok(Outcome::Rejected(rejection));
+                }
+            }
+            self.part.path = path;
+        }
+        for step in txn.steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
+            self.commit_part_if_large()?;
+            let existed = match step {
+                Step::Put(put) => {
+                    let previous = self.row(&put.key)?;
+                    let existed = previous.is_some();
+                    self.put(put, previous)?;
+                    existed.into()
+                }
+                Step::Delete(keys) => self.delete_all(keys)?,
+                Step::Read(_) | Step::Txn(_) => 0,
+            };
+            self.part.existed.push(existed);
+        }
+        let (path, existed) = (std::mem::take(&mut self.part.path), std::mem::take(&mut self.part.existed));
+        Ok(Outcome::Txn { revision: self.end_revision(), path, existed })
+    }
+
+    /// Adds the bytes that it reads of a range to `compared`. Beyond [`COMPARED_BYTES`], its result means nothing.
+    fn holds(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
+        let holds = |key: &[u8], row: &Bytes| match rows::parse_row(row) {
+            Some(found) => Ok(compare.holds(Some(&found))),
+            None => Err(self.generation.unreadable(key)),
+        };
+        if let Keys::One(key) = &compare.keys {
+            return self.row(key)?.map_or(Ok(compare.holds(None)), |(row, _)| holds(key, &row));
+        }
+        let (mut range, mut any) = (rows::range(&[KEY], &compare.keys, None), false);
+        while !range.is_empty() {
+            for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
+                *compared += name.len() + row.len();
+                if *compared > COMPARED_BYTES || !holds(&name, &row)? {
+                    return Ok(false);
+                }
+                any = true;
+            }
+        }
+        Ok(any || compare.holds(None))
+    }
+
+    fn rejection_of_put(&self, put: &Put) -> Result<Option<Rejection>, StateError> {
+        if (put.value.is_none() || put.lifetime == Lifetime::Unchanged) && self.row(&put.key)?.is_none() {
+            return Ok(Some(Rejection::NoKey));
+        }
+        let Lifetime::Lease(id) = put.lifetime else { return Ok(None) };
+        Ok(self.lease(id)?.is_none_or(|lease| lease.is_of_a_key).then_some(Rejection::NoLease(id)))
+    }
+
+    /// Only the replicated floor decides, not the files that this node has.
+    fn rejection_of_revision(&self, revision: u64) -> Option<Rejection> {
+        let applied = &self.progress.applied;
+        rows::check_revision(revision, applied.history.unwrap_or_default().floor, applied.revision).err()
+    }
+
+    fn put(&mut self, put: &Put, previous: Option<Row>) -> Result<(), StateError> {
+        let (previous, before) = previous.unzip();
+        let lease = match put.lifetime {
+            Lifetime::Unlimited => None,
+            Lifetime::Lease(id) => Some(id),
+            Lifetime::Ttl(ttl_ms) => Some(self.grant(None, ttl_ms, true)?),
+            Lifetime::Unchanged => before.and_then(|before| before.lease),
+        };
+        self.move_key(&put.key, before.and_then(|before| before.lease), lease)?;
+        let (revision, counts) = (self.progress.applied.revision + 1, self.progress.applied.history.is_some());
+        let head = Head {
+            create: before.map_or(revision, |before| before.create),
+            modify: revision,
+            version: before.filter(|_| counts).map_or(1, |before| before.version + 1),
+            lease,
+            address: self.next_address(),
+        };
+        let row = match &put.value {
+            Some(value) => rows::encode_value(head, put.content_type.as_deref(), value),
+            None => {
+                let kept = previous.as_ref().and_then(rows::parse_row);
+                let kept = kept.ok_or_else(|| self.generation.unreadable(&put.key))?;
+                rows::encode_value(head, kept.content_type.as_deref(), &kept.value)
+            }
+        };
+        self.record(false, &put.key, &row, previous.as_deref().unwrap_or_default());
+        self.set(rows::row(KEY, &put.key), Some(row));
+        Ok(())
+    }
+
+    fn delete(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
+        self.move_key(key, head.lease, None)?;
+        let revision = self.progress.applied.revision + 1;
+        let mut earlier = None;
+        if let Some(address) = self.next_address() {
+            let row = rows::row(DELETED, key);
+            earlier = self.get(&row)?;
+            self.set(row, Some(Deletion { revision, address }.encode()));
+        }
+        if let Some(history) = &mut self.progress.applied.history {
+            history.last_delete = revision;
+        }
+        self.record(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
+        self.set(rows::row(KEY, key), None);
+        Ok(())
+    }
+
+    /// Deletes keys, and returns their number.
+    fn delete_all(&mut self, keys: &Keys) -> Result<u64, StateError> {
+        if let Keys::One(key) = keys {
+            return Ok(self.row(key)?.map(|row| self.delete(key, row)).transpose()?.is_some().into());
+        }
+        let mut range = rows::range(&[KEY], keys, None);
+        while !range.is_empty() {
+            for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
+                let row = self.with_head(&name, row)?;
+                self.delete_one_of_many(&name[1..], row)?;
+            }
+        }
+        Ok(std::mem::take(&mut self.part.deleted))
+    }
+
+    /// Deletes a key of a range or a lease, and counts it. After a crash, the caller finds the keys that are left.
+    pub(super) fn delete_one_of_many(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
+        self.commit_part_if_large()?;
+        self.part.deleted += 1;
+        self.delete(key, row)
+    }
+
+    /// The address of the next event; `None` before the history has begun.
+    fn next_address(&self) -> Option<u64> {
+        self.progress.applied.history.map(|history| history.end)
+    }
+
+    /// Counts a change of the present revision, and adds its event to the batch.
+    fn record(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
+        let at = Cursor { revision: self.progress.applied.revision + 1, nth: self.part.events };
+        self.part.events += 1;
+        self.batch.has_several |= at.nth > 0;
+        self.progress.replaced += previous.len() as u64;
+        if let Some(history) = &mut self.progress.applied.history {
+            let address = history.end;
+            let start = Start { address, after: if at.nth == 0 { at.completed() } else { at.revision } };
+            let record = Record { at, is_delete, key, row, previous };
+            record.encode(address, &mut self.batch.events.get_or_insert((start, Vec::new())).1);
+            history.end += record.size() as u64;
+        }
+    }
+
+    /// Takes the next revision if a key has changed, and returns the revision of the store. Up to release 3.0, a delete
+    /// that found nothing took one too.
+    pub(super) fn end_revision(&mut self) -> u64 {
+        let applied = &mut self.progress.applied;
+        applied.revision += u64::from(self.part.events > 0 || applied.history.is_none());
+        self.part.events = 0;
+        applied.revision
+    }
+
+    pub(super) fn row(&self, key: &[u8]) -> Result<Option<Row>, StateError> {
+        let name = rows::row(KEY, key);
+        self.get(&name)?.map(|row| self.with_head(&name, row)).transpose()
+    }
+
+    fn with_head(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
+        let (head, _) = rows::parse_head(&row).ok_or_else(|| self.generation.unreadable(name))?;
+        Ok((row, head))
+    }
+}

@@ -1,0 +1,137 @@
+//! Grants and ends leases, and keeps track of their keys. The [lessor](crate::kv::lessor) decides when a lease is due.
+
+use std::num::NonZeroU64;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::keys::AT_ONCE;
+use super::{Applier, encode};
+use crate::kv::{Keys, LeaseId, Outcome, Rejection};
+use crate::storage::state::StateError;
+use crate::storage::state::rows::{self, Lease, Leased};
+
+impl Applier<'_> {
+    pub(super) fn lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {
+        self.get_decoded(&rows::lease_row(id))
+    }
+
+    /// Creates a lease. `id` must be free.
+    pub(super) fn grant(&mut self, id: Option<LeaseId>, ttl_ms: u64, is_of_a_key: bool) -> Result<LeaseId, StateError> {
+        let id = id.map_or_else(|| self.free_id(), Ok)?;
+        self.start(id, Lease { ttl_ms, index: 0, stamp_ms: 0, is_of_a_key, keys: Leased::None })?;
+        Ok(id)
+    }
+
+    /// An id that every replica picks alike, and that no lease of an earlier cluster is likely to have had. It is
+    /// positive as an `i64`, as etcd's clients expect.
+    fn free_id(&self) -> Result<LeaseId, StateError> {
+        let place = [self.progress.applied.stamp_ms, self.position.index, self.part.writes, self.part.events];
+        let mut number = xxh3_64(place.map(u64::to_le_bytes).as_flattened()) >> 2;
+        loop {
+            let id = LeaseId(NonZeroU64::MIN.saturating_add(number));
+            if self.lease(id)?.is_none() {
+                return Ok(id);
+            }
+            number += 1;
+        }
+    }
+
+    pub(super) fn renew(&mut self, id: LeaseId) -> Result<Outcome, StateError> {
+        match self.lease(id)? {
+            Some(lease) => self.start(id, lease).map(|()| Outcome::Configured),
+            None => Ok(Outcome::Rejected(Rejection::NoLease(id))),
+        }
+    }
+
+    /// Starts the time of a lease with the present entry.
+    fn start(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
+        let lease = Lease { index: self.position.index, stamp_ms: self.progress.applied.stamp_ms, ..lease };
+        self.batch.timers.push((id, Some(lease.timer())));
+        self.set(rows::lease_row(id), Some(encode(&lease)?));
+        Ok(())
+    }
+
+    fn remove(&mut self, id: LeaseId) {
+        self.batch.timers.push((id, None));
+        self.set(rows::lease_row(id), None);
+    }
+
+    /// See [`ClusterOperation::Expire`](crate::kv::ClusterOperation::Expire).
+    pub(super) fn expire(&mut self, term: u64, seen: u64, leases: &[LeaseId]) -> Result<(), StateError> {
+        if term != self.position.term {
+            return Ok(());
+        }
+        for id in leases {
+            if let Some(lease) = self.lease(*id)?.filter(|lease| lease.index <= seen) {
+                self.revoke(*id, lease)?;
+                self.end_revision();
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a lease and its keys, and returns their number.
+    pub(super) fn revoke(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
+        match lease.keys {
+            Leased::None => {}
+            Leased::One(key) => self.delete_leased(&key)?,
+            Leased::InRows => {
+                let prefix = rows::leased_prefix(id);
+                let mut range = rows::range(&prefix, &Keys::ALL, None);
+                while !range.is_empty() {
+                    for (name, _) in self.take_rows(&mut range, AT_ONCE)? {
+                        self.delete_leased(&name[prefix.len()..])?;
+                    }
+                }
+            }
+        }
+        self.remove(id);
+        Ok(std::mem::take(&mut self.part.deleted))
+    }
+
+    fn delete_leased(&mut self, key: &[u8]) -> Result<(), StateError> {
+        self.row(key)?.map_or(Ok(()), |row| self.delete_one_of_many(key, row))
+    }
+
+    /// Takes a key from one lease and gives it to another.
+    pub(super) fn move_key(
+        &mut self,
+        key: &[u8],
+        from: Option<LeaseId>,
+        to: Option<LeaseId>,
+    ) -> Result<(), StateError> {
+        if from == to {
+            return Ok(());
+        }
+        let row = |id, key: &[u8]| [&rows::leased_prefix(id), key].concat();
+        if let Some(id) = from
+            && let Some(lease) = self.lease(id)?
+        {
+            match lease.keys {
+                _ if lease.is_of_a_key => self.remove(id),
+                Leased::InRows => self.set(row(id, key), None),
+                Leased::None | Leased::One(_) => self.set_keys(id, lease, Leased::None)?,
+            }
+        }
+        if let Some(id) = to
+            && let Some(lease) = self.lease(id)?
+        {
+            match lease.keys.clone() {
+                Leased::None => return self.set_keys(id, lease, Leased::One(Bytes::copy_from_slice(key))),
+                Leased::One(first) => {
+                    self.set(row(id, &first), Some(Bytes::new()));
+                    self.set_keys(id, lease, Leased::InRows)?;
+                }
+                Leased::InRows => {}
+            }
+            self.set(row(id, key), Some(Bytes::new()));
+        }
+        Ok(())
+    }
+
+    fn set_keys(&mut self, id: LeaseId, lease: Lease, keys: Leased) -> Result<(), StateError> {
+        self.set(rows::lease_row(id), Some(encode(&Lease { keys, ..lease })?));
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! The history: large deletes, its files, and damage to them.
+
+use muster_client::api::txn::Relation;
+
+use super::*;
+use crate::kv::{Compare, Cursor, Field, Rejection, Txn};
+
+fn fill(state: &State, index: u64, count: usize, value: &str) {
+    let writes = (0..count).map(|at| plain(put(&format!("p/{at:06}"), value))).collect();
+    state.apply(&[entry(index, 0, writes)]).unwrap();
+}
+
+fn segments(dir: &TempDir) -> Vec<String> {
+    let mut names = files(&dir.path().join("1/history"));
+    names.sort();
+    names
+}
+
+#[test]
+fn readers_see_all_keys_of_a_prefix_delete_or_none() {
+    const MANY: usize = 2_000;
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    fill(&state, 1, MANY, "v");
+    let (deletion, last) = (MANY as u64 + 2, format!("p/{:06}", MANY - 1));
+    std::thread::scope(|scope| {
+        let deleting = scope.spawn(|| apply(&state, 2, 0, plain(delete_prefix("p/"))));
+        while !deleting.is_finished() {
+            let all = page(&state, &everything());
+            assert_eq!(all.items.len(), if all.revision < deletion { MANY } else { 0 });
+            let (first, revision) = state.get(b"p/000000").unwrap();
+            assert_eq!(first.is_some(), revision < deletion);
+            assert!(first.is_some() || state.get(last.as_bytes()).unwrap().0.is_none(), "only the first is gone");
+        }
+        assert_eq!(deleting.join().unwrap(), Outcome::PrefixDeleted { revision: deletion, deleted: MANY as u64 });
+    });
+}
+
+#[test]
+fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    fill(&state, 1, 40, &"v".repeat(20_000));
+    state.limit_history(100_000);
+    state.applier().unwrap().crash_after = Some(20);
+    let delete = || [entry(2, 0, vec![plain(delete_prefix("p/"))])];
+    state.apply(&delete()).unwrap_err();
+    let copy = crashed_copy(&dir);
+    let state = open(&copy);
+    assert!(matches!(state.get(b"p/000000"), Err(ReadError::NotReady(_))), "half of the delete is visible");
+    state.limit_history(100_000);
+    assert_eq!(state.apply(&delete()).unwrap(), [[Outcome::PrefixDeleted { revision: 42, deleted: 40 }]]);
+    assert!(state.history_bytes() < 250_000, "{}", state.history_bytes());
+    let old = PageQuery { revision: Some(41), ..everything() };
+    assert_eq!(state.reader().unwrap().page(&old), Err(Rejection::Compacted { oldest: 42 }.into()));
+    let events = |from| state.events(&Keys::ALL, Cursor::at(from).into()).map(|piece| piece.events.len());
+    apply(&state, 3, 0, plain(put("new", "v")));
+    assert_eq!((events(42), events(43)), (Err(Rejection::Compacted { oldest: 43 }.into()), Ok(1)));
+    assert_eq!(keys(&state, &everything()), ["new"]);
+}
+
+#[test]
+fn conditions_may_not_read_the_whole_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    fill(&state, 1, 3, &"v".repeat(1 << 20));
+    let all = Compare { keys: Keys::ALL, relation: Relation::Greater, field: Field::Version(0) };
+    let txn = |count| Operation::Txn(Txn { compares: vec![all.clone(); count], ..Txn::default() }.into());
+    assert!(matches!(apply(&state, 2, 0, plain(txn(5))), Outcome::Txn { path, .. } if path == [true]));
+    assert_eq!(apply(&state, 3, 0, plain(txn(6))), Outcome::Rejected(Rejection::TooManyKeys));
+}
+
+#[test]
+fn a_compaction_frees_files_and_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    fill(&state, 1, 500, &"v".repeat(200));
+    apply(&state, 2, 0, plain(delete_prefix("p/")));
+    fill(&state, 3, 1, &"v".repeat(20_000));
+    fill(&state, 4, 1, "v");
+    state.persist().unwrap();
+    let sending = state.view().unwrap();
+    apply(&state, 5, 0, plain(Operation::Compact(504)));
+    state.delete_history(&state.progress().borrow()).unwrap();
+    assert!(segments(&dir).len() > 10, "a snapshot still reads them");
+    drop(sending);
+    assert!(segments(&dir).len() <= 2, "{:?}", segments(&dir));
+    let generation = state.generation();
+    assert!(generation.collect_garbage(u64::MAX).unwrap());
+    assert_eq!(generation.engine().unwrap().snapshot().prefix(&[rows::DELETED]).count(), 0);
+}
+
+#[test]
+fn a_damaged_history_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&with_history(&dir), 1, 300, &"v".repeat(200));
+    for at in [0, 1, segments(&dir).len() - 1] {
+        let (missing, cut) = (crashed_copy(&dir), crashed_copy(&dir));
+        fs::remove_file(&segments(&missing)[at]).unwrap();
+        fs::File::options().write(true).open(&segments(&cut)[at]).unwrap().set_len(10).unwrap();
+        for copy in [missing, cut] {
+            assert!(matches!(State::open(copy.path(), CACHE), Err(OpenError::Damaged(_))), "segment {at}");
+        }
+    }
+    let mut bytes = fs::read(&segments(&dir)[0]).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&segments(&dir)[0], bytes).unwrap();
+    let state = open(&dir);
+    assert!(matches!(state.events(&Keys::ALL, Cursor::at(2).into()), Err(ReadError::Storage(_))));
+    assert_eq!(keys(&state, &everything()).len(), 300, "the latest keys need no history");
+}
