@@ -3,6 +3,7 @@
 mod assembly;
 mod cli;
 mod clocks;
+mod coordination;
 mod crash_at_sync;
 mod disks;
 mod distance;

@@ -6,12 +6,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use muster_client::Error;
 use muster_client::api::cluster::MemberState;
 use muster_client::api::registry::Clusters;
 use muster_e2e::cli::{CommandOutput, muster, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::folder::{copy, edit};
 use muster_e2e::{Cluster, Load, Plan, eventually};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 /// 60 s for several restarts, followed by a change of the voters.
@@ -61,6 +64,9 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     before.more_acks(150, SOON).await;
     let before = before.stop().await;
     cluster.same_everywhere("before/").await;
+    let client = cluster.client();
+    let mut watch = client.watch("after/").started().await.unwrap();
+    let lock = client.lock("job").ttl(Duration::from_secs(3)).await.unwrap();
     // Kill the nodes under load, so that the survivor's log ends at an arbitrary point.
     let during = Load::plain(&cluster.http, &cluster.endpoints(), "during", 3);
     during.more_acks(100, SOON).await;
@@ -75,7 +81,8 @@ async fn a_cluster_continues_from_one_of_three_disks() {
 
     // The remaining node must serve reads of its own copy but no writes. No other process may use its data while it
     // runs.
-    let had = cluster.copy_of(survivor, "").await;
+    let mut had = cluster.copy_of(survivor, "").await;
+    had.retain(|key, _| !key.starts_with("_locks/"));
     before.check(
         &had.iter().filter(|(key, _)| key.starts_with("before/")).map(|(k, v)| (k.clone(), v.clone())).collect(),
     );
@@ -112,6 +119,15 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     let revision = cluster.status(survivor).await.revision;
     assert!(revision > 1_000_000_000, "revisions must never be reused: {revision}");
     eprintln!("{} keys; writes {took:?} after the start; revision {revision}", has.len());
+
+    // The watch may have yielded writes that are lost, so it must not go on as if nothing had happened.
+    let ended = timeout(SOON, watch.next()).await.expect("the watch ends");
+    assert!(matches!(ended, Some(Err(Error::Compacted { .. }))), "{ended:?}");
+    let token = lock.token();
+    drop(lock);
+    let lock = client.lock("job").wait(SOON).await.unwrap();
+    assert!(lock.token() > token.max(revision));
+    lock.release().await.unwrap();
 
     // Add two machines with empty disks.
     for node in lost {

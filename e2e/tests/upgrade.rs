@@ -7,8 +7,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_client::api::txn::Operation;
+use muster_client::api::watch::Events;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
+use muster_e2e::http::Answer;
 use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, History, Load, Plan, binaries, eventually};
 use serde_json::json;
@@ -32,12 +35,16 @@ fn skipped() -> bool {
     skipped
 }
 
-/// A registry and three nodes of the previous release that agree on the members.
+/// A registry and three nodes of the previous release that agree on the members. Both keyspaces have `early`.
 async fn old_cluster() -> Cluster {
     let mut cluster = Plan::new(3).args(&PATIENT).lay();
     cluster.run_as(old);
     cluster.registry.start().await;
     cluster.start_all().await;
+    for path in ["/kv/early", "/d/early"] {
+        let put = async || cluster.http.put(cluster.nodes[0].url(path), "old").send().await.ok().filter(Answer::is_ok);
+        eventually("the previous release stores a key", SOON, put).await;
+    }
     cluster
 }
 
@@ -82,33 +89,36 @@ async fn serves(cluster: &Cluster, step: &str) {
     }
 }
 
-/// Checks that every node refuses `/d`, and that the upgraded nodes name the others as the reason.
-async fn refuses_the_ring(cluster: &Cluster, old: &[usize]) {
+/// Checks that every node refuses transactions, and that the upgraded nodes name the others as the reason.
+async fn refuses_transactions(cluster: &Cluster, old: &[usize]) {
     for node in 0..3 {
-        let url = cluster.nodes[node].url("/d/early");
-        for call in [cluster.http.put(&url, "refused"), cluster.http.get(&url)] {
-            if old.contains(&node) {
-                call.expect(404).await;
-                continue;
-            }
-            let why = call.expect(503).await.error().message;
-            let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
-            assert!(names_them && why.contains("older release"), "{why}");
+        let body = json!({"then": [{"put": {"key": "refused", "text": ""}}]});
+        let call = cluster.http.post(cluster.nodes[node].url("/txn"), &body);
+        if old.contains(&node) {
+            call.expect(404).await;
+            continue;
         }
+        let why = call.expect(503).await.error().message;
+        let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
+        assert!(names_them && why.contains("needs release 3.1"), "{why}");
     }
 }
 
-/// Writes and reads the ring through every node.
-async fn serves_the_ring(cluster: &Cluster) {
-    for node in 0..3 {
-        let url = |through: usize| cluster.nodes[through].url(&format!("/d/through/{node}"));
-        // Gossip may not have spread the last upgrade yet.
-        eventually("all owners store a write of the ring", SOON, async || {
-            cluster.http.put(url(node), "new").query("w", "all").send().await.ok().filter(|answer| answer.is_ok())
-        })
-        .await;
-        assert_eq!(cluster.http.get(url((node + 1) % 3)).ok().await.text(), "new");
-        cluster.http.get(cluster.nodes[node].url("/d/early")).expect(404).await;
+/// Changes a key that the previous release has written. Every node must have the same history of it.
+async fn serves_history(cluster: &Cluster) {
+    let client = cluster.client();
+    // Gossip may not have spread the last upgrade yet.
+    let change = async || client.txn().then(Operation::put("early", "new")).await.ok();
+    let revision = eventually("a transaction is applied", SOON, change).await.revision;
+    for node in &cluster.nodes {
+        let before = cluster.http.get(node.url("/kv/early")).query("revision", revision - 1);
+        assert_eq!(before.ok().await.text(), "old");
+        let poll = node.url(&format!("/watch?key=early&from={revision}&previous=true&wait=10s"));
+        let Events { events, .. } = cluster.http.get(poll).ok().await.json();
+        assert_eq!((events[0].item.version, events[0].previous.as_ref().unwrap().version), (2, 1));
+        cluster.http.get(node.url("/kv/early?revision=1")).expect(410).await;
+        cluster.http.get(node.url("/kv/refused")).expect(404).await;
+        assert_eq!(cluster.http.get(node.url("/d/early")).ok().await.text(), "old");
     }
 }
 
@@ -129,19 +139,12 @@ async fn a_rolling_upgrade_fails_no_write() {
     let order = [(leader + 1) % 3, leader, (leader + 2) % 3];
     for (step, node) in order.into_iter().enumerate() {
         histories.extend(replaced(&mut cluster, node, new.clone(), &format!("up{step}")).await);
-        // Nodes of the current release exchange rollback reports once a second, so the file appears when there are two
-        // of them.
-        let witness = cluster.nodes[node].dir().join("witness");
-        eventually("the node has stored a rollback report", SOON, async || {
-            (step == 0 || witness.exists()).then_some(())
-        })
-        .await;
         // Test both a new leader with old followers and an old leader with new followers.
         for leader in [order[0], order[2]] {
             leads(&mut cluster, leader).await;
             if step < 2 {
-                // An old node would stop at a layout in the log, and fail the requests that follow.
-                refuses_the_ring(&cluster, &order[step + 1..]).await;
+                // An old node would stop at a transaction in the log, and fail the requests that follow.
+                refuses_transactions(&cluster, &order[step + 1..]).await;
             }
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
             if step == 1 {
@@ -156,16 +159,12 @@ async fn a_rolling_upgrade_fails_no_write() {
             }
         }
     }
-    serves_the_ring(&cluster).await;
+    serves_history(&cluster).await;
     // Upgrade the registry too.
     assert_eq!(cluster.registry.process.terminate(STOP).await.code(), Some(0));
     cluster.registry.process.run_as(binaries::program("muster-registry"));
     cluster.registry.start().await;
     serves(&cluster, "all").await;
-    eventually("every node has stored rollback reports", SOON, async || {
-        (0..3).all(|node| cluster.nodes[node].dir().join("witness").exists()).then_some(())
-    })
-    .await;
     let there = cluster.same_everywhere("").await;
     for history in &histories {
         history.check(&there);
@@ -176,16 +175,22 @@ async fn a_rolling_upgrade_fails_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_go_back_before_the_ring_exists() {
+async fn a_node_can_go_back_with_an_empty_data_dir() {
     if skipped() {
         return;
     }
     let mut cluster = old_cluster().await;
     let node = (cluster.settled().await + 1) % 3;
-    let mut histories = replaced(&mut cluster, node, binaries::program("muster-node"), "up").await.to_vec();
+    let histories = replaced(&mut cluster, node, binaries::program("muster-node"), "up").await;
     leads(&mut cluster, node).await;
     serves(&cluster, "new").await;
-    histories.extend(replaced(&mut cluster, node, old("muster-node"), "back").await);
+    cluster.nodes[node].stop().await;
+    cluster.nodes[node].process.run_as(old("muster-node"));
+    cluster.nodes[node].spawn();
+    assert!(!cluster.nodes[node].process.wait(STOP).await.success(), "it has opened a data dir of this release");
+    cluster.nodes[node].wipe();
+    cluster.nodes[node].start().await;
+    cluster.settled().await;
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
@@ -197,7 +202,6 @@ async fn a_new_node_joins_a_cluster_of_the_previous_release() {
         return;
     }
     let mut cluster = old_cluster().await;
-    cluster.http.put(cluster.nodes[0].url("/kv/early"), "x").ok().await;
     let node = cluster.add(&[]);
     cluster.nodes[node].start().await;
     eventually("the node has the existing data", SOON, async || {
