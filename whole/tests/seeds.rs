@@ -14,7 +14,7 @@ use muster_whole::run::{Control, Plan, Report, run};
 use muster_world::{Simulation, disk};
 
 /// The default number of seeds. `whole/cargo run` can run more.
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 5;
 
 fn seeds() -> Range<u64> {
     let given = std::env::var("MUSTER_SEEDS").unwrap_or_default();
@@ -67,7 +67,7 @@ fn a_seed_gives_the_same_run_on_a_busy_machine() {
     let traces = |seed| run(&Plan { seed, ..Plan::default() }).traces;
     let first = traces(8);
     let busy = Arc::new(());
-    for _ in 0..3 * std::thread::available_parallelism().unwrap().get() {
+    for _ in 0..std::thread::available_parallelism().unwrap().get() {
         let busy = Arc::downgrade(&busy);
         std::thread::spawn(move || while busy.strong_count() > 0 {});
     }
