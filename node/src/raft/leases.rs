@@ -22,7 +22,7 @@ use crate::storage::state::{Progress, State};
 
 /// How often the leader looks for leases that are due. A lease ends up to this much late.
 const LOOK: Duration = Duration::from_millis(100);
-/// Leases that one entry ends. Applying them takes a few milliseconds, during which other writes wait.
+/// Leases that one entry ends. Other writes wait while it is applied, on a slow machine for about 45 ms.
 const AT_ONCE: usize = 500;
 /// While there are leases, the leader proposes an expiry every 10 s, even an empty one. Its stamp tells a node that
 /// restarts how much time has passed.
