@@ -11,7 +11,7 @@ use muster_client::api::watch::EventKind;
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, eventually};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 async fn next<T>(stream: &mut (impl Stream<Item = Result<T, Error>> + Unpin)) -> T {
     timeout(SOON, stream.next()).await.expect("an item in time").expect("the stream goes on").unwrap()
@@ -72,7 +72,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     assert!(timeout(TTL + TTL / 2, alice.lost()).await.is_err(), "the lock was lost");
     assert!(!bob.is_finished());
 
-    // Alice crashes: nobody renews or releases her lock.
+    // Alice crashes: she neither renews nor releases her lock.
     let (token, is_held, lease) = (alice.token(), alice.is_held(), alice.lease().id());
     let earliest = Instant::now() + alice.lease().remaining();
     drop(alice);
@@ -113,11 +113,12 @@ async fn commands_run_for_each_change_and_under_a_lock() {
     run(&["lock", "backup"], "exit 42").await.exits(42);
 
     let take_away = async {
-        let holder = eventually("the lock is held", SOON, async || client.holder("backup").await.unwrap()).await;
+        eventually("the command runs", SOON, async || cluster.folder("held").exists().then_some(())).await;
+        let holder = client.holder("backup").await.unwrap().unwrap();
         run(&["lock", "backup", "--wait", "0s"], "true").await.exits(4);
-        sleep(Duration::from_millis(200)).await;
         client.revoke(holder.lease).await.unwrap();
     };
-    let (said, ()) = tokio::join!(run(&["lock", "backup"], "sleep 50; echo finished"), take_away);
+    let script = format!("mkdir {folder}; sleep 50; echo finished");
+    let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), take_away);
     assert!(said.out.is_empty() && said.exits(1).err.contains("was lost"));
 }
