@@ -143,7 +143,7 @@ impl Keyspace {
         }
     }
 
-    /// Runs a [checked](Txn::check) transaction, waiting like [`Self::write`]. One that only reads is linearizable too.
+    /// Runs a [checked](Txn::check) transaction, waiting like [`Self::write`]. Its reads are always linearizable.
     pub async fn txn(
         &self,
         txn: Arc<Txn>,

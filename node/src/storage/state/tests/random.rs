@@ -234,7 +234,7 @@ impl Run {
         }
     }
 
-    /// Whatever revision the state is at, it has the keys of that revision.
+    /// Checks that the state has exactly the keys of the revision that it reports.
     fn check_latest(&self) {
         let latest = normal_page(page(&self.state, &everything()));
         let expected = self.model.at(latest.revision);
