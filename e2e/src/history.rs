@@ -48,8 +48,7 @@ impl Fate {
     pub fn of(result: &Result<Answer, Lost>) -> Self {
         match result {
             Ok(answer) if answer.is_ok() => Self::Acked(answer.revision()),
-            // A node that was paused found only a part of the request. No route has seen it.
-            Ok(answer) if answer.status == 408 && answer.body.is_empty() => Self::Failed("a bare 408".to_owned()),
+            Ok(answer) if answer.is_unread() => Self::Failed("a bare 408".to_owned()),
             Ok(answer) => {
                 let text = format!("{} {}", answer.status, answer.text());
                 match answer.error().outcome {

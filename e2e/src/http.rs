@@ -189,6 +189,11 @@ impl Answer {
             .unwrap_or_else(|error| panic!("{}: unexpected body ({error}): {}", self.shown, self.text()))
     }
 
+    /// Whether no route has seen the request, because a node that was paused found only a part of it.
+    pub fn is_unread(&self) -> bool {
+        self.status == 408 && self.body.is_empty()
+    }
+
     /// The error in the body.
     ///
     /// # Panics

@@ -108,6 +108,7 @@ impl Door for HttpDoor {
             Ask::Unlock(token) => http.delete(url(&format!("/locks/{LOCK}"))).query("token", token),
         };
         let answer = match call.query("timeout", SERVER_GIVES_UP).within(GIVE_UP).send().await {
+            Ok(answer) if answer.is_unread() => return Reply::Failed("a bare 408".to_owned()),
             Ok(answer) => answer,
             Err(lost) if lost.unsent => return Reply::Failed(lost.reason),
             Err(lost) => return Reply::Unknown(lost.reason),

@@ -152,7 +152,8 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     {
         violations.push(Violation { judge: "processes", what });
     }
-    if violations.is_empty() && gave_up.is_none() && coordinates(plan) {
+    // Also after a violation: a lease that ended during the comparison below would look like a second one.
+    if gave_up.is_none() && coordinates(plan) {
         let finished = surviving(coordination::finish(&door(&world, None))).await;
         violations.extend(finished.err().map(|what| Violation { judge: "leases", what }));
     }
