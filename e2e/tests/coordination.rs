@@ -122,3 +122,44 @@ async fn commands_run_for_each_change_and_under_a_lock() {
     let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), take_away);
     assert!(said.out.is_empty() && said.exits(1).err.contains("was lost"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_ends_a_command_and_its_children() {
+    let cluster = Cluster::start(1).await;
+    let (endpoint, client) = (cluster.endpoint(0), cluster.client());
+    let run = async |args: &[&str], script: &str| {
+        muster(&[&["--endpoint", &endpoint], args, &["--", "sh", "-c", script]].concat()).await
+    };
+    // The child ignores the signal, and has a process group of its own.
+    let script = |signal| format!(r#"setsid sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; :"#);
+    for (signal, status) in [("HUP", 129), ("TERM", 143)] {
+        assert_eq!(run(&["lock", "backup", "--ttl", "1h"], &script(signal)).await.exits(status).out, "");
+        assert_eq!(client.holder("backup").await.unwrap(), None);
+    }
+
+    // The first command leaves a child that holds its input open and reads nothing.
+    client.put("job", vec![0; 500_000]).await.unwrap();
+    let second = client.put("job", "").await.unwrap().revision;
+    let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ exec 3<&0; sleep 5 <&3 >&- 2>&- & exit; }}");
+    let said = run(&["watch", "job", "--from", "1"], &format!("{idle}; {}", script("TERM"))).await.exits(143);
+    assert!(said.out.is_empty() && said.err.contains(&format!("--from {second}")), "{}", said.err);
+
+    // A client that gives up leaves the queue.
+    let _held = client.lock("backup").await.unwrap();
+    let queue = async || client.list("_locks/backup/").next_page().await.unwrap().unwrap().len();
+    let queued = eventually("the second client waits", SOON, async || (queue().await == 2).then_some(()));
+    assert!(client.lock("backup").unless(queued).await.unwrap().is_err());
+    assert_eq!(queue().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
+    let cluster = Cluster::start(1).await;
+    let (endpoint, node) = (cluster.endpoint(0), cluster.nodes[0].process.pid());
+    let now = "date +%s.%N";
+    let script = format!("trap '{now}; kill -CONT {node}' TERM; {now}; kill -STOP {node}; sleep 50 & wait");
+    let said = muster(&["--endpoint", &endpoint, "lock", "backup", "--ttl", "4s", "--", "sh", "-c", &script]).await;
+    let times: Vec<f64> = said.exits(1).out.lines().map(|time| time.parse().unwrap()).collect();
+    // SIGTERM is due after 2.75 s.
+    assert!(times[1] - times[0] < 3.7, "{times:?}");
+}

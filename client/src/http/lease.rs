@@ -110,9 +110,15 @@ impl Lease {
 
     /// Returns once the lease has ended, or may have because no renewal succeeded in time. Cancel-safe.
     pub async fn lost(&self) {
+        self.ends_within(Duration::ZERO).await;
+    }
+
+    /// Like [`Self::lost`], but returns `margin` earlier if the renewals fail. That leaves time to stop some work. Keep
+    /// `margin` below half of the time to live.
+    pub async fn ends_within(&self, margin: Duration) {
         let mut confirmed = self.confirmed.subscribe();
-        while !self.remaining().is_zero() {
-            let _: Result<_, _> = tokio::time::timeout(self.remaining().min(PAUSE), confirmed.changed()).await;
+        while let Some(left) = self.remaining().checked_sub(margin).filter(|left| !left.is_zero()) {
+            let _: Result<_, _> = tokio::time::timeout(left.min(PAUSE), confirmed.changed()).await;
         }
     }
 

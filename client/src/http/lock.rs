@@ -1,6 +1,8 @@
 //! Locks with fencing tokens, and the election of a leader among the instances of a program.
 
+use std::convert::Infallible;
 use std::future::IntoFuture;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::stream::try_unfold;
@@ -97,9 +99,28 @@ impl Locking {
         Self { value: Value(value.into().into()), ..self }
     }
 
-    async fn acquire(self) -> Result<Lock, Error> {
-        let (path, until) = (path(&self.name)?, Instant::now() + self.wait);
-        let mut lease = self.client.lease(self.ttl).await?;
+    /// Waits for the lock until `cancel` is done. Then the client leaves the queue, and returns the output of `cancel`.
+    ///
+    /// If the future is dropped instead, its place in the queue blocks others for up to the time to live.
+    pub async fn unless<T>(self, cancel: impl Future<Output = T>) -> Result<Result<Lock, T>, Error> {
+        let (path, until, mut cancel) = (path(&self.name)?, Instant::now() + self.wait, pin!(cancel));
+        let mut lease = tokio::select! {
+            lease = self.client.lease(self.ttl) => lease?,
+            cancelled = &mut cancel => return Ok(Err(cancelled)),
+        };
+        let failed = tokio::select! {
+            holder = self.queue_up(&path, until, &mut lease) => match holder {
+                Ok(holder) => return Ok(Ok(Lock { holder, client: self.client, lease })),
+                Err(error) => Err(error),
+            },
+            cancelled = cancel => Ok(Err(cancelled)),
+        };
+        // Otherwise the lease expires.
+        let _: Result<_, _> = lease.revoke().await;
+        failed
+    }
+
+    async fn queue_up(&self, path: &str, until: Instant, lease: &mut Lease) -> Result<Holder, Error> {
         loop {
             let wait = until.saturating_duration_since(Instant::now()).min(POLL);
             let body = Acquire {
@@ -112,20 +133,16 @@ impl Locking {
                 repeatable: true,
                 slow: true,
                 waits: true,
-                ..Request::change(Method::POST, path.clone(), &body)?
+                ..Request::change(Method::POST, path.to_owned(), &body)?
             };
             let error = match self.client.call(&request, Aim::Leader, Some(wait + POLL)).await {
-                Ok(answer) if !lease.remaining().is_zero() => {
-                    return Ok(Lock { holder: answer.json(true)?, client: self.client, lease });
-                }
+                Ok(answer) if !lease.remaining().is_zero() => return answer.json(true),
                 answer => answer.err(),
             };
             let code = error.as_ref().and_then(Error::code);
             if let Some(error) = error {
                 let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::Conflict | ErrorCode::NotFound));
                 if !may_help || Instant::now() >= until {
-                    // Otherwise the lease expires.
-                    let _: Result<_, _> = lease.revoke().await;
                     return Err(error);
                 }
             }
@@ -136,7 +153,7 @@ impl Locking {
                 // Queue up again with a new lease. If the grant fails, the next attempt tries again.
                 if let Ok(new) = self.client.lease(self.ttl).await {
                     // The old key may still exist, and would be ahead of the new one.
-                    let _: Result<_, _> = std::mem::replace(&mut lease, new).revoke().await;
+                    let _: Result<_, _> = std::mem::replace(lease, new).revoke().await;
                 }
             }
         }
@@ -148,7 +165,10 @@ impl IntoFuture for Locking {
     type IntoFuture = Call<Lock>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.acquire())
+        Box::pin(async {
+            let Ok(lock) = self.unless(std::future::pending::<Infallible>()).await?;
+            Ok(lock)
+        })
     }
 }
 
@@ -156,6 +176,11 @@ impl Lock {
     /// The fencing token. Each holder has a higher one than all before it, so a resource can refuse lower ones.
     pub fn token(&self) -> u64 {
         self.holder.token
+    }
+
+    /// The key that stands for this holder. Its create revision is the token.
+    pub fn key(&self) -> &Key {
+        &self.holder.key
     }
 
     /// A condition that holds only while this client has the lock.

@@ -6,6 +6,7 @@ use std::process::{ExitCode, ExitStatus};
 
 use muster_client::Error;
 use muster_client::api::{ErrorCode, Outcome};
+use rustix::process::Signal;
 
 /// Why a command failed. The message is empty if standard output has said everything.
 #[derive(Debug)]
@@ -25,6 +26,8 @@ pub(crate) enum Status {
     ConditionNotMet = 4,
     NoNode = 5,
     Unknown = 6,
+    /// Another program cannot be started. Shells use the same number.
+    NoProgram = 127,
 }
 
 impl Failure {
@@ -36,6 +39,11 @@ impl Failure {
     pub(crate) fn of_program(ended: ExitStatus, message: impl Into<String>) -> Self {
         let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
         Self { status: status as u8, message: message.into() }
+    }
+
+    /// This program ends because it got a signal.
+    pub(crate) fn of_signal(signal: Signal, message: impl Into<String>) -> Self {
+        Self::of_program(ExitStatus::from_raw(signal.as_raw()), message)
     }
 
     /// Says what the command did before it failed.

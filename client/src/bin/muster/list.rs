@@ -60,7 +60,9 @@ impl List {
         }
         let mut first = true;
         while left > 0 {
-            let Some(mut page) = pages.next_page().await? else { break };
+            let page = pages.next_page().await.map_err(Failure::from);
+            let page = page.map_err(|failure| if first { failure } else { failure.after("the listing is incomplete") });
+            let Some(mut page) = page? else { break };
             page.truncate(left);
             left -= page.len();
             show(&page, self.keys, format, first)?;

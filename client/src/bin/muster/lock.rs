@@ -1,20 +1,16 @@
 //! `muster lock`
 
-use std::ffi::OsString;
-use std::io::IsTerminal;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use tokio::signal::unix::{SignalKind, signal};
 
+use crate::child::{self, GRACE, Running, Signals};
 use crate::failure::{Failure, Status};
-
-/// A command that has lost its lock gets one second between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(1);
 
 /// Run a command while holding a lock
 ///
@@ -26,7 +22,8 @@ const GRACE: Duration = Duration::from_secs(1);
   muster lock migration --wait 0s -- ./migrate      exits with 4 if the lock is taken
 
 The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all before
-it. A paused holder notices too late that it has lost the lock, so a resource should refuse old tokens.")]
+it. A paused holder notices too late that it has lost the lock, so a resource should refuse old tokens.
+MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
 pub(crate) struct Lock {
     /// The name of the lock
     #[arg(value_parser = crate::key())]
@@ -48,13 +45,16 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
-        let lock = client.lock(&self.name).ttl(self.ttl.0).wait(wait).await.map_err(|error| match error.code() {
+        let mut signals = Signals::catch()?;
+        let locked = client.lock(&self.name).ttl(self.ttl.0).wait(wait).unless(signals.next()).await;
+        let locked = locked.map_err(|error| match error.code() {
             Some(ErrorCode::Conflict) => {
                 Failure::new(Status::ConditionNotMet, format!("another client holds the lock {}", self.name))
             }
             _ => error.into(),
         })?;
-        let ran = self.supervise(&lock).await;
+        let lock = locked.map_err(|signal| Failure::of_signal(signal, ""))?;
+        let ran = self.supervise(&lock, &mut signals).await;
         if let Err(error) = lock.release().await {
             log::warn!("the lock was not released, and is free after {}: {error}", self.ttl);
         }
@@ -62,40 +62,27 @@ impl Lock {
     }
 
     /// Runs the command, passes signals on to it, and stops it if the lock is lost.
-    async fn supervise(&self, lock: &muster_client::http::Lock) -> Result<(), Failure> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        // `tied` ends the command if this process is killed.
-        let mut command = tokio::process::Command::new(std::env::current_exe()?);
-        command.args(["tied", "--"]).args(&self.command).env("MUSTER_LOCK_TOKEN", lock.token().to_string());
-        // In a group of its own, its children get the signals too. But only the foreground group may read a terminal.
-        let has_group = !std::io::stdin().is_terminal();
-        if has_group {
-            command.process_group(0);
-        }
-        let mut child = command.spawn()?;
-        let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-        // It may have just ended.
-        let send = |signal| {
-            _ = pid.map(|pid| if has_group { kill_process_group(pid, signal) } else { kill_process(pid, signal) })
+    async fn supervise(&self, lock: &muster_client::http::Lock, signals: &mut Signals) -> Result<(), Failure> {
+        let mut command = child::command(&self.command);
+        command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
+        command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
+        let (mut running, grace) = (Running::start(&mut command)?, GRACE.min(self.ttl.0 / 4));
+        let ended = tokio::select! {
+            ended = running.wait(signals) => Some(ended?),
+            () = lock.lost() => None,
+            // The command must be gone before the next holder can begin.
+            () = lock.lease().ends_within(grace + grace / 4) => None,
         };
-        let mut lost = std::pin::pin!(lock.lost());
-        loop {
-            tokio::select! {
-                ended = child.wait() => {
-                    let ended = ended?;
-                    return if ended.success() { Ok(()) } else { Err(Failure::of_program(ended, "")) };
-                }
-                _ = terminate.recv() => send(Signal::TERM),
-                // A terminal sends it to the whole foreground group.
-                _ = interrupt.recv() => if has_group { send(Signal::INT) },
-                () = &mut lost => break,
+        if ended.is_none() || running.signal.is_some() {
+            running.stop(grace).await;
+        }
+        match ended {
+            Some(ended) if ended.success() => Ok(()),
+            Some(ended) => Err(Failure::of_program(ended, "")),
+            None => {
+                let message = format!("the lock {} was lost, so the command was stopped", self.name);
+                Err(Failure::new(Status::Failed, message))
             }
         }
-        send(Signal::TERM);
-        if tokio::time::timeout(GRACE, child.wait()).await.is_err() || has_group {
-            send(Signal::KILL);
-        }
-        child.wait().await?;
-        Err(Failure::new(Status::Failed, format!("the lock {} was lost, so the command was stopped", self.name)))
     }
 }

@@ -3,6 +3,7 @@
 //! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
 
 mod bench;
+mod child;
 mod compact;
 mod completions;
 mod config;

@@ -12,7 +12,8 @@ use muster_client::api::Key;
 use muster_client::api::watch::{Event, EventKind};
 use tokio::io::AsyncWriteExt;
 
-use crate::failure::{Failure, Status};
+use crate::child::{self, GRACE, Running, Signals};
+use crate::failure::Failure;
 use crate::output::{self, Format};
 
 /// Print each change of a key or a prefix, or run a command for it
@@ -26,7 +27,7 @@ use crate::output::{self, Format};
 
 The command runs for one change at a time. It gets the new value on standard input, and the variables
 MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY and MUSTER_WATCH_REVISION. If it fails, the watch
-ends with its exit status.")]
+ends with its exit status. A zero byte in a key is written as \\0.")]
 pub(crate) struct Watch {
     #[arg(value_parser = crate::key(), conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
@@ -47,7 +48,7 @@ pub(crate) struct Watch {
     #[arg(long, value_name = "REVISION")]
     from: Option<u64>,
 
-    /// Also print the value before each change
+    /// Also print the value before each change (not with a command)
     #[arg(long, conflicts_with = "command")]
     previous: bool,
 
@@ -69,33 +70,48 @@ impl Watch {
         if self.previous {
             events = events.previous();
         }
-        while let Some(event) = events.try_next().await? {
-            match self.command.split_first() {
-                Some((program, args)) => run(program, args, &event).await?,
-                None => show(&event, format)?,
-            }
+        if self.command.is_empty() {
+            return events.map_err(Failure::from).try_for_each(async |event| Ok(show(&event, format)?)).await;
         }
-        Ok(())
+        let mut signals = Signals::catch()?;
+        loop {
+            let event = tokio::select! {
+                biased;
+                signal = signals.next() => return Err(Failure::of_signal(signal, "")),
+                event = events.try_next() => event?,
+            };
+            let Some(event) = event else { return Ok(()) };
+            run(&self.command, &event, &mut signals).await?;
+        }
     }
 }
 
-async fn run(program: &OsStr, args: &[OsString], event: &Event) -> Result<(), Failure> {
-    let (name, revision) = (program.display(), event.revision());
-    let resume = format!("To go on with this change, add --from {revision}.");
+async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result<(), Failure> {
+    let revision = event.revision();
     // A variable cannot hold a zero byte.
     let key = event.item.key.as_bytes().split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
-    let mut command = tokio::process::Command::new(program);
-    command.args(args).stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", kind(event));
+    let mut command = child::command(words);
+    command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", kind(event));
     command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
-    let not_started = |error| Failure::new(Status::Failed, format!("{name} cannot be started: {error}\n{resume}"));
-    let mut child = command.spawn().map_err(not_started)?;
-    if let Some(mut input) = child.stdin.take() {
-        // The command need not read the value.
-        let _: Result<_, _> = input.write_all(event.value().unwrap_or_default()).await;
+    let mut running = Running::start(&mut command)?;
+    let input = running.child.stdin.take();
+    let feed = async {
+        if let Some(mut input) = input {
+            // The command need not read the value.
+            let _: Result<_, _> = input.write_all(event.value().unwrap_or_default()).await;
+        }
+        std::future::pending().await
+    };
+    let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
+    let resume = format!("To start again with all changes of this revision, add --from {revision}.");
+    if let Some(signal) = running.signal {
+        running.stop(GRACE).await;
+        return Err(Failure::of_signal(signal, format!("the command was interrupted\n{resume}")));
     }
-    match child.wait().await? {
-        ended if ended.success() => Ok(()),
-        ended => Err(Failure::of_program(ended, format!("{name} failed ({ended})\n{resume}"))),
+    if ended.success() {
+        Ok(())
+    } else {
+        Err(Failure::of_program(ended, format!("the command failed ({ended})\n{resume}")))
     }
 }
 

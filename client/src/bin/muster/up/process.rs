@@ -16,8 +16,8 @@ use crate::failure::{Failure, Status};
 
 /// Run a program that ends when its parent does
 ///
-/// `up` and `lock` start their processes through this command, so that these end even after SIGKILL. Only the new process itself
-/// can ask the kernel for that without unsafe code.
+/// `up`, `lock` and `watch` start their processes through this command, so that these end even after SIGKILL. Only the
+/// new process itself can ask the kernel for that without unsafe code.
 #[derive(Debug, Args)]
 pub(crate) struct Tied {
     #[arg(required = true, last = true)]
@@ -30,7 +30,7 @@ impl Tied {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
         let Some((program, args)) = self.command.split_first() else { return Ok(()) };
         let error = std::process::Command::new(program).args(args).exec();
-        Err(Failure::new(Status::Failed, format!("{} cannot be started: {error}", program.display())))
+        Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
     }
 }
 
