@@ -45,6 +45,7 @@ const TARGETS: &[(runner::Target, Samples)] = &[
     (("current", |bytes| storage::fuzz::current(&folder("current"), bytes)), storage::fuzz::current_samples),
     (("engine", |bytes| storage::fuzz::engine(&folder("engine"), bytes)), storage::fuzz::engine_samples),
     (("request", request), request_samples),
+    (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
 ];
 
 /// The folder of a target.

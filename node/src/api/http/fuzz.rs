@@ -1,9 +1,9 @@
-//! The fuzz target for queries and headers of requests; see `crate::fuzz`.
+//! The fuzz targets for queries, headers and bodies of requests; see `crate::fuzz`.
 
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::query::Query;
-use super::{Route, condition, idempotency};
+use super::{Route, condition, idempotency, txn};
 use crate::kv::{Condition, Operation};
 
 /// A query, and values of the headers that we read.
@@ -23,4 +23,27 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
             let _: Result<_, _> = idempotency::of(&headers, None, &delete);
         }
     }
+}
+
+/// The body of a transaction. If the node accepts it, every replica must decode the same one from the log.
+pub(crate) fn transaction(body: &[u8]) {
+    let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::checked(given, 64)) else { return };
+    let logged = postcard::to_stdvec(&txn).expect("it can be encoded");
+    assert_eq!(postcard::from_bytes(&logged).as_ref(), Ok(&txn));
+    for holds in [true, false] {
+        let path = txn.choose(&mut |_| Ok::<_, ()>(holds)).expect("no condition fails");
+        assert!(txn.steps(&path).len() <= txn.then.len().max(txn.otherwise.len()));
+    }
+}
+
+pub(crate) fn transaction_samples() -> Vec<Vec<u8>> {
+    let samples = [
+        r#"{"if":[{"key":"a","revision":7,"is":"less"}],"then":[{"put":{"key":"a","text":"1","ttl":"10s"}}]}"#,
+        r#"{"if":[{"prefix":"a/","exists":false}],"else":[{"list":{"prefix":"a/","start_after":"a/1","limit":9}}]}"#,
+        r#"{"if":[{"key":"a","value":"MQ=="}],"then":[{"delete":{"key":"a"}},{"delete_prefix":{"prefix":"b"}}]}"#,
+        r#"{"then":[{"put":{"key":"a","value":"","lease":"00000000000000ff","content_type":"a/b"}},{"get":{"key":"a"}}]}"#,
+    ];
+    let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::checked(given, 64).is_ok());
+    assert_eq!(samples.iter().find(|body| !is_valid(body)), None);
+    samples.map(|body| body.as_bytes().to_vec()).to_vec()
 }
