@@ -225,6 +225,9 @@ pub enum Rejection {
     /// The conditions of a transaction would hold up other writes for too long.
     #[error("the conditions of a transaction that writes may cover 16 MiB of keys and values; use longer prefixes")]
     TooManyKeys,
+    /// The lease was made for the TTL of one key.
+    #[error("the lease {0} belongs to a key with a TTL; grant a lease for keys that end together")]
+    LeaseOfAKey(LeaseId),
 }
 
 /// An applied write to the keys.

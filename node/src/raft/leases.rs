@@ -13,17 +13,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::proposer::Proposer;
-use super::read_index::ReadIndex;
+use super::read_index::{ReadIndex, call_leader};
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Refusal};
 use crate::kv::{ClusterOperation, LeaseId, Outcome};
-use crate::peers::rpc::RpcError;
 use crate::storage::state::{Progress, State};
 
 /// How often the leader looks for leases that are due. A lease ends up to this much late.
 const LOOK: Duration = Duration::from_millis(100);
-/// Leases that one entry ends. Other writes wait while it is applied, on a slow machine for about 45 ms.
-const AT_ONCE: usize = 500;
+/// Leases that one entry ends. Other writes wait while it is applied, on a slow machine for about 15 ms.
+const AT_ONCE: usize = 200;
 /// While there are leases, the leader proposes an expiry every 10 s, even an empty one. Its stamp tells a node that
 /// restarts how much time has passed.
 const STAMP: Duration = Duration::from_secs(10);
@@ -64,14 +63,9 @@ impl Leases {
         if leader == self.view.me() {
             return self.answer(call).await;
         }
-        let answer = tokio::select! {
-            answer = self.calls.call(leader, Call::Lease(call), ATTEMPT) => answer,
-            _ = self.view.other_leader(leader) => return Err(Refusal::NotLeader(None)),
-        };
-        match answer {
-            Ok(Answer::Lease(result)) => result,
-            Ok(_) | Err(RpcError::Unsent(_) | RpcError::Lost(_)) => Err(Refusal::NotLeader(None)),
-            Err(RpcError::Overloaded) => Err(Refusal::Overloaded),
+        match call_leader(&self.view, &self.calls, leader, Call::Lease(call), ATTEMPT).await? {
+            Answer::Lease(result) => result,
+            _ => Err(Refusal::NotLeader(None)),
         }
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use uuid::Uuid;
 
 use super::majority::Majority;
 use super::rounds::{Question, Rounds, question};
@@ -123,16 +124,29 @@ async fn ask(view: &ClusterView, calls: &Calls, here: &Question<u64>) -> Result<
     if leader == view.me() {
         return here.ask().await;
     }
+    match call_leader(view, calls, leader, Call::ReadIndex, ROUND).await? {
+        Answer::ReadIndex(result) => result,
+        _ => Err(Refusal::NotLeader(None)),
+    }
+}
+
+/// Sends the leader a call that is safe to repeat.
+pub(super) async fn call_leader(
+    view: &ClusterView,
+    calls: &Calls,
+    leader: Uuid,
+    call: Call,
+    timeout: Duration,
+) -> Result<Answer, Refusal> {
     let answer = tokio::select! {
-        answer = calls.call(leader, Call::ReadIndex, ROUND) => answer,
+        answer = calls.call(leader, call, timeout) => answer,
         // The old leader may be paused, so the new one is asked at once.
         _ = view.other_leader(leader) => return Err(Refusal::NotLeader(None)),
     };
-    match answer {
-        Ok(Answer::ReadIndex(result)) => result,
-        Ok(_) | Err(RpcError::Unsent(_) | RpcError::Lost(_)) => Err(Refusal::NotLeader(None)),
-        Err(RpcError::Overloaded) => Err(Refusal::Overloaded),
-    }
+    answer.map_err(|error| match error {
+        RpcError::Unsent(_) | RpcError::Lost(_) => Refusal::NotLeader(None),
+        RpcError::Overloaded => Refusal::Overloaded,
+    })
 }
 
 /// Proves once that this node has caught up, and renews the proof while readers ask for it.

@@ -171,7 +171,7 @@ impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
         let (code, oldest_revision) = match rejection {
             Rejection::NoLease(_) | Rejection::NoKey => (ErrorCode::NotFound, None),
-            Rejection::LeaseExists(_) => (ErrorCode::Conflict, None),
+            Rejection::LeaseExists(_) | Rejection::LeaseOfAKey(_) => (ErrorCode::Conflict, None),
             Rejection::Compacted { oldest } => (ErrorCode::Compacted, Some(oldest)),
             Rejection::Future { .. } | Rejection::TooManyKeys => (ErrorCode::BadRequest, None),
         };

@@ -136,7 +136,10 @@ impl Applier<'_> {
             return Ok(Some(Rejection::NoKey));
         }
         let Lifetime::Lease(id) = put.lifetime else { return Ok(None) };
-        Ok(self.lease(id)?.is_none_or(|lease| lease.is_of_a_key).then_some(Rejection::NoLease(id)))
+        Ok(match self.lease(id)? {
+            Some(lease) => lease.is_of_a_key.then_some(Rejection::LeaseOfAKey(id)),
+            None => Some(Rejection::NoLease(id)),
+        })
     }
 
     /// Only the replicated floor decides, not the files that this node has.
@@ -193,7 +196,7 @@ impl Applier<'_> {
     }
 
     /// Deletes keys, and returns their number.
-    fn delete_all(&mut self, keys: &Keys) -> Result<u64, StateError> {
+    pub(super) fn delete_all(&mut self, keys: &Keys) -> Result<u64, StateError> {
         if let Keys::One(key) = keys {
             return Ok(self.row(key)?.map(|row| self.delete(key, row)).transpose()?.is_some().into());
         }

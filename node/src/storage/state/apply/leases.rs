@@ -75,23 +75,25 @@ impl Applier<'_> {
     pub(super) fn revoke(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
         match lease.keys {
             Leased::None => {}
-            Leased::One(key) => self.delete_leased(&key)?,
+            Leased::One(key) => {
+                self.commit_part_if_large()?;
+                // The lease goes first, so that the delete need not read it again.
+                self.remove(id);
+                return self.delete_all(&Keys::One(key));
+            }
             Leased::InRows => {
                 let prefix = rows::leased_prefix(id);
                 let mut range = rows::range(&prefix, &Keys::ALL, None);
                 while !range.is_empty() {
                     for (name, _) in self.take_rows(&mut range, AT_ONCE)? {
-                        self.delete_leased(&name[prefix.len()..])?;
+                        let key = &name[prefix.len()..];
+                        self.row(key)?.map(|row| self.delete_one_of_many(key, row)).transpose()?;
                     }
                 }
             }
         }
         self.remove(id);
         Ok(std::mem::take(&mut self.part.deleted))
-    }
-
-    fn delete_leased(&mut self, key: &[u8]) -> Result<(), StateError> {
-        self.row(key)?.map_or(Ok(()), |row| self.delete_one_of_many(key, row))
     }
 
     /// Takes a key from one lease and gives it to another.
