@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{Disk, Trouble};
 use muster_e2e::figures::figure;
@@ -170,6 +171,31 @@ async fn a_founder_with_a_full_disk_waits_for_space() {
         answer.ok().filter(|answer| answer.status == 200)
     });
     assert!(ready.await.is_some(), "the node is ready");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_that_wait_for_the_disk_hold_up_no_others() {
+    let Some((disk, mut cluster)) = alone().await else { return };
+    // Values of this size do not share a block of the table.
+    for key in ["cached", "stored"] {
+        assert_eq!(put(&cluster, key, &key.repeat(2_000)).await, 201);
+    }
+    // After a restart, only the table has the keys.
+    cluster.nodes[0].stop().await;
+    cluster.nodes[0].start().await;
+    assert!(until(SOON, async || get(&cluster, "cached").await).await.is_some());
+    disk.trouble(|trouble| trouble.stalled = true);
+    // So many connections reach every HTTP worker, and take every thread for reads.
+    let reads = ["/kv/stored", "/kv?prefix=s"].repeat(32).into_iter().map(async |path| {
+        let read = cluster.http.get(cluster.nodes[0].url(path)).query("timeout", "1s");
+        read.within(Duration::from_secs(10)).send().await.map(|answer| answer.error().message).ok()
+    });
+    let (errors, cached) = (join_all(reads).await, get(&cluster, "cached").await);
+    disk.trouble(|trouble| trouble.stalled = false);
+    let names_the_disk = |error: &Option<String>| error.as_ref().is_some_and(|text| text.contains("disk"));
+    assert!(errors.iter().all(names_the_disk), "{errors:?}");
+    assert!(cached.is_some(), "the node answers from memory");
+    assert_eq!(get(&cluster, "stored").await, Some("stored".repeat(2_000)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

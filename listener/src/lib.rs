@@ -26,10 +26,10 @@ use actix_http::error::DispatchError;
 use actix_http::{HttpService, KeepAlive, Protocol};
 use actix_server::Server;
 use actix_service::{ServiceFactory, fn_factory, fn_service, map_config};
-use actix_web::App;
 use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
+use actix_web::{App, HttpRequest};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
@@ -39,7 +39,7 @@ use guard::Guard;
 pub use io_cause::IoCause;
 pub use outgoing::{Outgoing, TooMuchUnread};
 use stream::WatchedStream;
-use watch::{Watch, Watched};
+use watch::{Progress, Watch, Watched};
 
 /// 256 KiB of an answer wait in the kernel for each client that does not read; the kernel may use twice as much. Its
 /// default is 4 MiB, or 40 GiB for ten thousand such clients. 256 KiB fill a line of 100 Mbit/s up to a round trip of
@@ -136,6 +136,7 @@ where
                     let stopping = stopping.clone();
                     async move { stopping.notified().await }
                 })
+                .on_connect_ext(|stream: &WatchedStream, data| drop(data.insert(Rc::clone(&stream.progress))))
                 .finish(map_config(app, |()| AppConfig::default()));
             endless::make_room(limits.connections_per_worker);
             let watch = Rc::new(Watch::new(&limits));
@@ -148,6 +149,12 @@ where
         })
     };
     Ok(server.listen("http", listener, factory)?.run())
+}
+
+/// Waits until the client of a request has closed its side of the connection. actix would let the handler go on.
+pub async fn client_left(request: &HttpRequest) {
+    let Some(progress) = request.conn_data::<Rc<Progress>>() else { return std::future::pending().await };
+    let _: Result<_, _> = progress.has_left.subscribe().wait_for(|has_left| *has_left).await;
 }
 
 /// Serves one connection until it ends or makes no progress.

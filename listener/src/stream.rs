@@ -15,7 +15,7 @@ use crate::watch::Progress;
 pub(crate) struct WatchedStream {
     /// `None` only while it is dropped.
     stream: Option<TcpStream>,
-    progress: Rc<Progress>,
+    pub(crate) progress: Rc<Progress>,
 }
 
 impl WatchedStream {
@@ -41,6 +41,9 @@ impl AsyncRead for WatchedStream {
         let before = into.filled().len();
         let read = self.stream()?.poll_read(cx, into);
         self.progress.read(into.filled().len() - before);
+        if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
+            self.progress.has_left.send_replace(true);
+        }
         read
     }
 }

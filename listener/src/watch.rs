@@ -26,6 +26,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 use crate::Limits;
 
@@ -55,6 +56,8 @@ pub(crate) struct Progress {
     unanswered: Cell<u64>,
     most_unanswered: u64,
     given_up: Cell<bool>,
+    /// True once the client has closed its side.
+    pub(crate) has_left: watch::Sender<bool>,
     waker: RefCell<Option<Waker>>,
     /// The socket of an endless body, after actix has dropped it.
     stream: RefCell<Option<TcpStream>>,
@@ -177,6 +180,7 @@ impl Watch {
             unanswered: Cell::new(0),
             most_unanswered: self.most_unanswered,
             given_up: Cell::new(false),
+            has_left: watch::Sender::new(false),
             waker: RefCell::new(None),
             stream: RefCell::new(None),
         });

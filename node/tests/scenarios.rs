@@ -5,6 +5,7 @@
 //! > PUT /kv/a hello                 a request and its body; `[Name: value]` before the body is a header
 //! > open w GET /watch?prefix=a      sends a request, and calls its connection `w`
 //! > read w 2                        waits for two Server-Sent Events; without a number, for the whole answer
+//! > close w                         closes the connection
 //! > until 404 /kv/a                 waits for a status
 //! ```
 //!
@@ -33,6 +34,10 @@ impl Run {
         let shown = match command.splitn(3, ' ').collect::<Vec<_>>()[..] {
             ["open", name, request] => {
                 self.connections.insert(name.to_owned(), self.send(request));
+                String::new()
+            }
+            ["close", name] => {
+                self.connections.remove(name).unwrap();
                 String::new()
             }
             ["read", name] => answer(self.connections.remove(name).unwrap()),

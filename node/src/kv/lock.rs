@@ -16,7 +16,7 @@ use bytes::Bytes;
 use muster_client::api::Key;
 use muster_client::api::lease::lock_prefix;
 use muster_client::api::txn::Relation;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::service::Keyspace;
 use super::{
@@ -49,12 +49,14 @@ pub enum LockLease {
 }
 
 impl Keyspace {
-    /// Waits up to `wait` for a lock. `None`: another client still holds it. Each step may take `timeout`.
+    /// Waits for a lock, up to `wait` and until the client has `left`. `None`: another client still holds it. Each step may
+    /// take `timeout`.
     pub async fn lock(
         &self,
         name: &Key,
         (lease, value): (LockLease, Bytes),
         wait: Duration,
+        left: impl Future<Output = ()>,
         timeout: Duration,
     ) -> Result<Option<Holder>, WriteError> {
         let until = Instant::now() + wait;
@@ -66,13 +68,14 @@ impl Keyspace {
         let renew = async {
             loop {
                 sleep(ttl / 3).await;
-                // If the lease ends, the wait notices that when the key ahead changes.
+                // If the lease ends, the wait notices that.
                 let _: Result<_, _> = self.renew(id, timeout).await;
             }
         };
         let locked = tokio::select! {
             locked = self.queue_up(name, id, value, until, timeout) => locked,
             never = renew => never,
+            () = left => Ok(None),
         };
         let locked = match locked {
             // The client gets the whole time to live.
@@ -105,16 +108,10 @@ impl Keyspace {
             let Some(ahead) = place.ok_or(WriteError::Rejected(Rejection::NoLease(lease)))?.checked_sub(1) else {
                 return Ok(queue.into_iter().next());
             };
-            let keys = Keys::One(queue[ahead].key.clone());
-            let change =
-                async { self.watch(keys, Some(revision + 1), Freshness::default(), timeout).await?.next().await };
-            tokio::select! {
-                changed = timeout_at(until, change) => match changed {
-                    Err(_) => return Ok(None),
-                    Ok(Ok(_) | Err(ReadError::Rejected(_))) => {}
-                    Ok(Err(error)) => return Err(error.into()),
-                },
-                stopping = self.stopped() => return Err(stopping.into()),
+            let changed = |key: &Bytes| self.changed(key.clone(), revision, until, timeout);
+            // The client's own key changes when its lease ends.
+            if !tokio::select! { ahead = changed(&queue[ahead].key) => ahead?, own = changed(&key) => own? } {
+                return Ok(None);
             }
         }
     }

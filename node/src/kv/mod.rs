@@ -3,7 +3,8 @@
 
 mod arrivals;
 pub mod command;
-pub mod error;
+pub mod disk_reads;
+mod error;
 pub mod event;
 pub mod keys;
 pub mod lessor;

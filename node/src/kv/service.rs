@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use muster_client::api::session::{Session, WriteId};
 use muster_cluster::world;
 use muster_ring::LayoutChange;
@@ -16,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use crate::kv::arrivals::Arrivals;
+use crate::kv::disk_reads::DiskReads;
 use crate::kv::memory::REMEMBERED_MS;
 use crate::kv::watch::{Watcher, Watches};
 use crate::kv::{
@@ -50,6 +52,7 @@ pub struct Keyspace {
     leases: Leases,
     watches: Arc<Watches>,
     state: Arc<State>,
+    disk: Arc<DiskReads>,
     progress: watch::Receiver<Progress>,
     /// Whether this node had data when it started.
     had_data: bool,
@@ -81,6 +84,7 @@ impl Keyspace {
             leases: replication.leases.clone(),
             watches,
             _tasks: tasks.map(AbortOnDropHandle::new),
+            disk: DiskReads::new(state.clone()),
             state,
             progress,
             had_data,
@@ -153,20 +157,19 @@ impl Keyspace {
         let deadline = Instant::now() + timeout;
         if txn.only_reads() {
             self.linearize(deadline).await?;
-            let since = txn.compares_ranges().then_some(0);
-            return Ok(self.read_since(since, move |reader| reader.run(&txn)).await?);
+            return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
         }
         let outcome = self.change(Operation::Txn(txn.clone()), idempotency, deadline).await?;
         let Outcome::Txn { revision, path, existed } = outcome else { return Err(WriteError::IdempotencyMismatch) };
         if !txn.steps(&path).iter().any(|step| matches!(step, Step::Read(_))) {
             return Ok(TxnResult { revision, path, results: existed.into_iter().map(StepResult::Existed).collect() });
         }
-        let read = move |reader: &Reader| {
-            Ok(TxnResult { results: reader.results(&txn.steps(&path), &existed, revision)?, revision, path })
+        let read = move |state: &State| {
+            Ok(TxnResult { results: state.reader()?.results(&txn.steps(&path), &existed, revision)?, revision, path })
         };
         let results = async {
             self.wait_revision(revision, deadline).await?;
-            self.read_since(Some(revision), read).await
+            self.disk.run(deadline, read).await
         };
         results.await.map_err(|error| WriteError::NoResults(revision, error))
     }
@@ -207,14 +210,15 @@ impl Keyspace {
     pub async fn lease(
         &self,
         id: LeaseId,
-        start_after: Option<&[u8]>,
+        start_after: Option<Bytes>,
         limit: usize,
         timeout: Duration,
-    ) -> Result<(LeaseTime, Vec<bytes::Bytes>), ReadError> {
+    ) -> Result<(LeaseTime, Vec<Bytes>), ReadError> {
         let deadline = Instant::now() + timeout;
         let time = self.ask_lessor(LeaseCall { id, renew: false }, deadline).await?;
         self.linearize(deadline).await?;
-        Ok((time, self.state.reader()?.leased(id, start_after, limit)?.ok_or(Rejection::NoLease(id))?))
+        let keys = move |state: &State| Ok(state.reader()?.leased(id, start_after.as_deref(), limit)?);
+        Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
     async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
@@ -326,11 +330,15 @@ impl Keyspace {
     ) -> Result<Reading<Option<Versioned>>, ReadError> {
         if revision.is_some() {
             let key = key.to_vec();
-            return self.read(revision, revision, freshness, timeout, move |reader| reader.get(&key, revision)).await;
+            return self.read(revision, freshness, timeout, move |reader| reader.get(&key, revision)).await;
         }
-        self.refresh(freshness, Instant::now() + timeout).await?;
+        let deadline = Instant::now() + timeout;
+        self.refresh(freshness, deadline).await?;
         let fresh_at = self.reads.fresh_at();
-        let (data, revision) = self.state.get(key)?;
+        let (data, revision) = match self.state.cached(key)? {
+            Some((found, revision)) => (Some(found), revision),
+            None => self.disk.get(key, deadline).await?,
+        };
         Ok(self.reading(data, revision, fresh_at))
     }
 
@@ -341,20 +349,19 @@ impl Keyspace {
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<Reading<Page>, ReadError> {
-        self.read(query.revision, query.revision, freshness, timeout, move |reader| reader.page(&query)).await
+        self.read(query.revision, freshness, timeout, move |reader| reader.page(&query)).await
     }
 
     /// Lists the changes of a key as [`Reader::versions`] does, waiting like [`Self::get`].
     pub async fn versions(
         &self,
-        key: bytes::Bytes,
+        key: Bytes,
         (revision, limit): (Option<u64>, usize),
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<Reading<(Vec<Version>, bool)>, ReadError> {
         self.wait_for_history(Instant::now() + timeout).await?;
-        // It may go back to the beginning of the history.
-        self.read(revision, Some(0), freshness, timeout, move |reader| reader.versions(&key, revision, limit)).await
+        self.read(revision, freshness, timeout, move |reader| reader.versions(&key, revision, limit)).await
     }
 
     /// Watches keys from a revision on, or else from now on. Waits like [`Self::get`].
@@ -376,12 +383,10 @@ impl Keyspace {
         }
     }
 
-    /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has. `since` is that of
-    /// [`Self::read_since`].
+    /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has.
     async fn read<T: Send + 'static>(
         &self,
         revision: Option<u64>,
-        since: Option<u64>,
         freshness: Freshness,
         timeout: Duration,
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
@@ -393,21 +398,21 @@ impl Keyspace {
         }
         self.refresh(freshness, deadline).await?;
         let fresh_at = self.reads.fresh_at();
-        let (data, latest) = self.read_since(since, |reader| Ok((read(reader)?, reader.revision()))).await?;
+        let read = |state: &State| state.reader().and_then(|reader| Ok((read(&reader)?, reader.revision())));
+        let (data, latest) = self.disk.run(deadline, read).await?;
         Ok(self.reading(data, latest, fresh_at))
     }
 
-    /// Reads from one snapshot, at most as far back as `revision`. A read that may need the history's files gets a thread.
-    async fn read_since<T: Send + 'static>(
-        &self,
-        revision: Option<u64>,
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        let reader = self.state.reader()?;
-        if revision.is_none_or(|revision| revision >= reader.revision() || self.state.has_in_memory(revision)) {
-            return read(&reader);
+    /// Waits for a change of a key after a revision, or until a compaction hides whether there was one. False: `until`
+    /// came first.
+    pub async fn changed(&self, key: Bytes, after: u64, until: Instant, timeout: Duration) -> Result<bool, ReadError> {
+        let watcher = self.watch(Keys::One(key), Some(after + 1), Freshness::default(), timeout);
+        let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
+        match tokio::select! { change = change => change, stopping = self.stopped() => Err(stopping) } {
+            Ok(change) => Ok(change.is_some()),
+            Err(ReadError::Rejected(_)) => Ok(true),
+            Err(error) => Err(error),
         }
-        world::spawn_blocking(move || read(&reader)).await.map_err(|error| ReadError::Storage(error.to_string()))?
     }
 
     /// Waits until this node has applied `revision`, or knows that no node has.

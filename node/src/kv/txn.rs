@@ -203,12 +203,6 @@ impl Txn {
         !self.any(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
     }
 
-    /// Whether one of its conditions is on a range, and so may read very many keys.
-    pub fn compares_ranges(&self) -> bool {
-        let has_range = |txn: &Self| txn.compares.iter().any(|compare| !matches!(compare.keys, Keys::One(_)));
-        has_range(self) || self.any(&|step| matches!(step, Step::Txn(nested) if has_range(nested)))
-    }
-
     /// About the bytes that it takes in the log.
     pub fn size(&self) -> usize {
         /// The numbers and lengths of a compare or a step.

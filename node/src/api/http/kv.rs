@@ -10,7 +10,7 @@ use muster_client::api::Key;
 use muster_client::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use muster_client::api::session::WriteId;
 use muster_client::api::watch::History;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::condition::{self, OfRead, Verdict};
 use super::error::ApiError;
@@ -19,8 +19,7 @@ use super::state::AppState;
 use super::{answer, body, idempotency, lease};
 use crate::api::admission::Aside;
 use crate::kv::{
-    Freshness, Idempotency, Keys, Operation, PageQuery, Put, ReadError, Reading, Rejection, Versioned, WriteError,
-    Written,
+    Freshness, Idempotency, Keys, Operation, PageQuery, Put, Reading, Rejection, Versioned, WriteError, Written,
 };
 
 /// 256: longer than any registered media type with its parameters. It is stored with every value.
@@ -75,18 +74,7 @@ async fn long_poll(
         if is_over || !conditions.is_known(reading.data.as_ref().map(|found| found.modify_revision)) {
             return Ok(reading);
         }
-        let watcher = app.keyspace.watch(
-            Keys::One(key.clone().into()),
-            Some(reading.revision + 1),
-            Freshness::default(),
-            timeout,
-        );
-        let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
-        match tokio::select! { changed = change => changed, stopping = app.keyspace.stopped() => Err(stopping) } {
-            Ok(None) => is_over = true,
-            Ok(Some(_)) | Err(ReadError::Rejected(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        is_over = !app.keyspace.changed(key.clone().into(), reading.revision, until, timeout).await?;
     }
 }
 

@@ -14,7 +14,7 @@ use super::error::ApiError;
 use super::kv::{self, Options};
 use super::query::{self, Query};
 use super::state::AppState;
-use super::{answer, body, txn};
+use super::{answer, body, idempotency, txn};
 use crate::kv::{Holder, LeaseId, Lifetime, LockLease, Operation, Written};
 
 /// `POST /leases`.
@@ -36,7 +36,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     let mut query = Query::parse(request.query_string())?;
     let (id, after, timeout) = (id(raw_id)?, query.key("start_after")?, query.timeout()?);
     query.finish()?;
-    let (time, keys) = app.keyspace.lease(id, after.as_ref().map(Key::as_bytes), MAX_PAGE + 1, timeout).await?;
+    let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
     let more = keys.len() > MAX_PAGE;
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
@@ -63,6 +63,10 @@ pub(super) async fn lock(
     let (name, timeout) = (name(raw_name)?, Query::only_timeout(request)?);
     let (Acquire { ttl, lease, wait, value, text }, _) = body::json(app, request, payload, body::SHORT).await?;
     let lease = match lifetime(ttl.map(|ttl| ttl.0), lease)? {
+        Lifetime::Ttl(_) if idempotency::key(request.headers())?.is_some() => {
+            let message = "a lock with `ttl` takes no Idempotency-Key; send a `lease`, and a retry gets the same lock";
+            return Err(ApiError::bad_request(message));
+        }
         Lifetime::Ttl(ms) => LockLease::New(Duration::from_millis(ms)),
         Lifetime::Lease(id) => LockLease::Given(id),
         _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
@@ -72,7 +76,7 @@ pub(super) async fn lock(
         query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?,
     );
     let _aside = app.admission.await_others()?;
-    match app.keyspace.lock(&name, (lease, value), wait, timeout).await? {
+    match app.keyspace.lock(&name, (lease, value), wait, muster_listener::client_left(request), timeout).await? {
         Some(holder) => Ok(held(holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
     }

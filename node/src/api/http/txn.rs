@@ -22,7 +22,9 @@ const BESIDE_A_VALUE: usize = 512 << 10;
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
     let longest = (app.max_value_size + BESIDE_A_VALUE) / 3 * 4;
-    let (given, _share) = body::json(app, request, payload, longest).await?;
+    let (body, _share) = body::read(app, request, payload, longest).await?;
+    // An empty body is not the empty transaction: the client's pipeline may have failed.
+    let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
     let txn = Arc::new(checked(given, app.max_value_size)?);
     let mark = options.mark(request, &Operation::Txn(txn.clone()))?;
     let done = app.keyspace.txn(txn.clone(), mark, options.timeout).await?;

@@ -76,6 +76,16 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     }
     let (began, aside) = (Instant::now(), kv::aside(app, freshness)?);
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    // The client may come from a cluster that was deleted. It would wait for a long time, and miss all changes.
+    let seen = from.unwrap_or(0).saturating_sub(1);
+    app.keyspace.catch_up(seen, began + timeout).await?;
+    if app.keyspace.revision() < seen {
+        let latest = app.keyspace.revision();
+        return Err(ApiError::bad_request(format!(
+            "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
+             revision, this is another cluster"
+        )));
+    }
     drop(aside);
     if let Some(wait) = wait {
         return poll(app, watcher, previous, began + wait).await;
@@ -191,10 +201,8 @@ impl Stream {
         };
         let Some(events) = events else {
             self.progress_at = Instant::now() + self.every;
-            // A watch from a later revision has made no progress yet.
-            let revision = progress.min(keyspace.revision());
-            piece = message("progress", &Progress { revision, leader: keyspace.leader() });
-            end(&mut piece, (revision == progress).then_some(revision));
+            piece = message("progress", &Progress { revision: progress, leader: keyspace.leader() });
+            end(&mut piece, Some(progress));
             return Ok(piece.into());
         };
         piece.reserve(events.len() * USUAL_EVENT);

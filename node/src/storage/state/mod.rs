@@ -188,19 +188,11 @@ impl State {
         })
     }
 
-    /// A key's value and a revision. The answer includes every write up to that revision.
+    /// A key's value and a revision. The answer includes every write up to that revision. Blocks.
     pub fn get(&self, key: &[u8]) -> Result<(Option<Versioned>, u64), ReadError> {
-        // Taken before the read, so that the answer includes all writes up to it.
-        let revision = self.progress.borrow().revision;
-        let may_use_cache = || !self.avoid_cache.load(Ordering::SeqCst);
         // The generation is taken after the cache was asked, so no row of a replaced one enters the cache.
         let read = || read::row(&self.generation(), &rows::row(rows::KEY, key));
-        if may_use_cache()
-            && let Some(row) = self.cache.get_or_read(key, read)?
-            && may_use_cache()
-        {
-            let found = rows::parse_row(&row).ok_or_else(|| self.generation().unreadable(key))?;
-            let revision = revision.max(found.modify_revision);
+        if let Some((found, revision)) = self.through_cache(key, read)? {
             return Ok((Some(found), revision));
         }
         // A missing key has no revision, so read it from a snapshot that does.
@@ -208,7 +200,31 @@ impl State {
         Ok((reader.get(key, None)?, reader.revision()))
     }
 
-    /// A snapshot for reads. Copies nothing.
+    /// Like [`Self::get`], but never touches the disk. `None`: the cache cannot tell.
+    pub fn cached(&self, key: &[u8]) -> Result<Option<(Versioned, u64)>, StateError> {
+        self.through_cache(key, || Ok(None))
+    }
+
+    fn through_cache(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, StateError>,
+    ) -> Result<Option<(Versioned, u64)>, StateError> {
+        // Taken before the read, so that the answer includes all writes up to it.
+        let revision = self.progress.borrow().revision;
+        let may_use_cache = || !self.avoid_cache.load(Ordering::SeqCst);
+        if may_use_cache()
+            && let Some(row) = self.cache.get_or_read(key, read)?
+            && may_use_cache()
+        {
+            let found = rows::parse_row(&row).ok_or_else(|| self.generation().unreadable(key))?;
+            let revision = revision.max(found.modify_revision);
+            return Ok(Some((found, revision)));
+        }
+        Ok(None)
+    }
+
+    /// A snapshot for reads. Copies nothing. Blocks.
     pub fn reader(&self) -> Result<Reader, ReadError> {
         Reader::new(self.generation())
     }
