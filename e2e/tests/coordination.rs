@@ -130,8 +130,10 @@ async fn a_signal_ends_a_command_and_its_children() {
     let run = async |args: &[&str], script: &str| {
         muster(&[&["--endpoint", &endpoint], args, &["--", "sh", "-c", script]].concat()).await
     };
-    // The child ignores the signal, and has a process group of its own.
-    let script = |signal| format!(r#"setsid sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; :"#);
+    // The child is an orphan, has a process group of its own, and ignores the signal.
+    let script = |signal| {
+        format!(r#"setsid -f sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; sleep 9"#)
+    };
     for (signal, status) in [("HUP", 129), ("TERM", 143)] {
         assert_eq!(run(&["lock", "backup", "--ttl", "1h"], &script(signal)).await.exits(status).out, "");
         assert_eq!(client.holder("backup").await.unwrap(), None);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::stream::try_unfold;
 use futures_util::{Stream, TryStreamExt};
 use reqwest::Method;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{Client, FOR_EVER};
 use super::error::Error;
@@ -27,6 +27,8 @@ use crate::api::{ErrorCode, Key};
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// One request waits up to 5 s, so that the client soon leaves a node that hangs. It keeps its place in the queue.
 const POLL: Duration = Duration::from_secs(5);
+/// A client that gives up tries for 2 s to leave the queue.
+const LEAVE: Duration = Duration::from_secs(2);
 /// The pause after a request that failed.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -116,7 +118,7 @@ impl Locking {
             cancelled = cancel => Ok(Err(cancelled)),
         };
         // Otherwise the lease expires.
-        let _: Result<_, _> = lease.revoke().await;
+        let _: Result<_, _> = timeout(LEAVE, lease.revoke()).await;
         failed
     }
 

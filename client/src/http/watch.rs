@@ -105,6 +105,7 @@ impl Client {
 
 impl Watch {
     /// Starts with the events of this revision. To follow a read without a gap, pass the revision after the read's.
+    /// The watch fails if the store has not reached the revision before it.
     pub fn from(mut self, revision: u64) -> Self {
         self.source.iter_mut().for_each(|source| source.from = Some(revision));
         self

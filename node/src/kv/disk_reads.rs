@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout_at};
 use super::{ReadError, Versioned};
 use crate::storage::state::State;
 
-/// Threads that read at a time. Further reads wait, and admission bounds their number.
-const THREADS: usize = 16;
-/// A read gets a second, even if its request has less time left.
+/// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
+const THREADS: usize = 8;
+/// A read may take one second, even if its request has less time left.
 const SHORTEST: Duration = Duration::from_secs(1);
 
 /// The result of [`State::get`].
@@ -24,14 +24,16 @@ type Found = Result<(Option<Versioned>, u64), ReadError>;
 #[derive(Debug)]
 pub(super) struct DiskReads {
     state: Arc<State>,
-    threads: Arc<Semaphore>,
+    scans: Arc<Semaphore>,
+    batches: Arc<Semaphore>,
     /// The next batch of [`Self::get`].
     keys: Mutex<Vec<(Vec<u8>, oneshot::Sender<Found>)>>,
 }
 
 impl DiskReads {
     pub(super) fn new(state: Arc<State>) -> Arc<Self> {
-        Arc::new(Self { state, threads: Arc::new(Semaphore::new(THREADS)), keys: Mutex::default() })
+        let threads = || Arc::new(Semaphore::new(THREADS));
+        Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
     }
 
     /// Runs a read on a thread.
@@ -41,7 +43,7 @@ impl DiskReads {
         read: impl FnOnce(&State) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let read = async {
-            let (state, permit) = (self.state.clone(), self.threads.clone().acquire_owned().await);
+            let (state, permit) = (self.state.clone(), self.scans.clone().acquire_owned().await);
             // The permit returns with the result, so it also bounds the results that wait in memory.
             Some(world::spawn_blocking(move || (read(&state), permit)).await.ok()?.0)
         };
@@ -67,12 +69,13 @@ impl DiskReads {
         let mut keys = std::mem::take(&mut *self.keys.lock());
         let permit = tokio::select! {
             biased;
-            permit = self.threads.clone().acquire_owned() => permit,
+            permit = self.batches.clone().acquire_owned() => permit,
             // While the disk hangs, batches must not pile up.
             _ = join_all(keys.iter_mut().map(|(_, answer)| answer.closed())) => return,
         };
         world::spawn_blocking(move || {
-            keys.into_iter().for_each(|(key, answer)| drop(answer.send(self.state.get(&key))));
+            let wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
+            wanted.for_each(|(key, answer)| drop(answer.send(self.state.get(&key))));
             drop(permit);
         });
     }

@@ -9,6 +9,7 @@
 //! Each client puts a key with its lease, and the oldest key holds the lock. So clients get the lock in the order in
 //! which they asked, tokens grow, and a release wakes only one client.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,10 +50,10 @@ pub enum LockLease {
 }
 
 impl Keyspace {
-    /// Waits for a lock, up to `wait` and until the client has `left`. `None`: another client still holds it. Each step may
+    /// Waits for a lock until `wait` has passed or `left` completes. `None`: another client still holds it. Each step may
     /// take `timeout`.
     pub async fn lock(
-        &self,
+        self: &Arc<Self>,
         name: &Key,
         (lease, value): (LockLease, Bytes),
         wait: Duration,
@@ -61,10 +62,11 @@ impl Keyspace {
     ) -> Result<Option<Holder>, WriteError> {
         let until = Instant::now() + wait;
         let ttl = match lease {
-            LockLease::Given(id) => return self.queue_up(name, id, value, until, timeout).await,
+            LockLease::Given(id) => return self.queue_up(name, (id, value), until, left, timeout).await,
             LockLease::New(ttl) => ttl,
         };
         let id = self.grant(ttl, None, timeout).await?;
+        let mut unclaimed = Unclaimed { keyspace: self, lease: Some(id), timeout };
         let renew = async {
             loop {
                 sleep(ttl / 3).await;
@@ -73,9 +75,8 @@ impl Keyspace {
             }
         };
         let locked = tokio::select! {
-            locked = self.queue_up(name, id, value, until, timeout) => locked,
+            locked = self.queue_up(name, (id, value), until, left, timeout) => locked,
             never = renew => never,
-            () = left => Ok(None),
         };
         let locked = match locked {
             // The client gets the whole time to live.
@@ -86,15 +87,16 @@ impl Keyspace {
             // Otherwise the lease expires.
             let _: Result<_, _> = self.write(Operation::Revoke(id), None, timeout.min(ttl)).await;
         }
+        unclaimed.lease = None;
         locked
     }
 
     async fn queue_up(
         &self,
         name: &Key,
-        lease: LeaseId,
-        value: Bytes,
+        (lease, value): (LeaseId, Bytes),
         until: Instant,
+        left: impl Future<Output = ()>,
         timeout: Duration,
     ) -> Result<Option<Holder>, WriteError> {
         let key = Bytes::from(format!("{}{lease}", lock_prefix(name)));
@@ -102,6 +104,7 @@ impl Keyspace {
         let put = Step::Put(Put { lifetime: Lifetime::Lease(lease), ..Put::new(key.clone(), value) });
         self.txn(Arc::new(Txn { compares: vec![absent], then: vec![put], otherwise: Vec::new() }), None, timeout)
             .await?;
+        let mut left = pin!(left);
         loop {
             let (queue, revision) = self.queue(name, timeout).await?;
             let place = queue.iter().position(|waiter| waiter.key == key);
@@ -109,8 +112,13 @@ impl Keyspace {
                 return Ok(queue.into_iter().next());
             };
             let changed = |key: &Bytes| self.changed(key.clone(), revision, until, timeout);
-            // The client's own key changes when its lease ends.
-            if !tokio::select! { ahead = changed(&queue[ahead].key) => ahead?, own = changed(&key) => own? } {
+            let has_changed = tokio::select! {
+                ahead = changed(&queue[ahead].key) => ahead?,
+                // The client's own key changes when its lease ends.
+                own = changed(&key) => own?,
+                () = &mut left => false,
+            };
+            if !has_changed {
                 return Ok(None);
             }
         }
@@ -148,6 +156,22 @@ impl Keyspace {
                 queue.sort_by_key(|holder| holder.token);
                 return Ok((queue, page.revision));
             }
+        }
+    }
+}
+
+/// A new lease that no client knows yet. It is revoked if its request is dropped, so that it does not block the lock.
+struct Unclaimed<'a> {
+    keyspace: &'a Arc<Keyspace>,
+    lease: Option<LeaseId>,
+    timeout: Duration,
+}
+
+impl Drop for Unclaimed<'_> {
+    fn drop(&mut self) {
+        if let (Some(id), Ok(runtime)) = (self.lease, tokio::runtime::Handle::try_current()) {
+            let (keyspace, timeout) = (self.keyspace.clone(), self.timeout);
+            runtime.spawn(async move { keyspace.write(Operation::Revoke(id), None, timeout).await });
         }
     }
 }

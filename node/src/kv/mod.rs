@@ -1,10 +1,11 @@
 //! The log keyspace: the keys whose writes go through the replicated log. [`service`] reads and writes it for every
-//! protocol, with [`watch`] and `lock` on top of it. The other modules are rules over plain values.
+//! protocol, with [`watch`] and `lock` on top of it and `disk_reads` below. The other modules are rules over plain
+//! values.
 
 mod arrivals;
 pub mod command;
-pub mod disk_reads;
-mod error;
+mod disk_reads;
+pub mod error;
 pub mod event;
 pub mod keys;
 pub mod lessor;

@@ -1,17 +1,16 @@
 //! The command that `lock` or `watch` runs, together with the processes that it starts.
 //!
-//! On a terminal, the command must stay in this program's process group to read input. So signals go to each descendant,
-//! not to a group.
+//! The command stays in this program's process group, because only the foreground group may read a terminal. So signals go
+//! to each descendant, not to a group. This program adopts orphans, so a descendant cannot hide when its parent exits.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
-use std::process::ExitStatus;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus};
 use std::task::Poll;
 use std::time::Duration;
-use std::{fs, future};
+use std::{fs, future, io};
 
-use rustix::process::{Pid, Signal, getpid, kill_process};
-use tokio::process::{Child, Command};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 
@@ -51,9 +50,6 @@ pub(crate) fn command(words: &[OsString]) -> Command {
     // This path also works after an upgrade has replaced the program's file.
     let mut command = Command::new("/proc/self/exe");
     command.args(["tied", "--"]).args(words);
-    if !io::stdin().is_terminal() {
-        command.process_group(0);
-    }
     command
 }
 
@@ -62,73 +58,92 @@ pub(crate) struct Running {
     pub(crate) child: Child,
     /// The last signal that this program got meanwhile.
     pub(crate) signal: Option<Signal>,
-    /// The processes that were alive at that signal. The end of a parent does not hide them.
-    known: Vec<Pid>,
+    /// The children that this program had before.
+    unrelated: Vec<Pid>,
+    exits: unix::Signal,
 }
 
 impl Running {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
-        Ok(Self { child: command.spawn()?, signal: None, known: Vec::new() })
+        set_child_subreaper(Some(getpid()))?;
+        let unrelated = processes().filter(|process| process.parent == getpid()).map(|process| process.id).collect();
+        let exits = unix::signal(SignalKind::child())?;
+        Ok(Self { child: command.spawn()?, signal: None, unrelated, exits })
     }
 
     /// Waits for the command, and passes signals on to it. Cancel-safe.
     pub(crate) async fn wait(&mut self, signals: &mut Signals) -> io::Result<ExitStatus> {
         loop {
-            let signal = tokio::select! {
+            tokio::select! {
                 biased;
-                signal = signals.next() => signal,
-                ended = self.child.wait() => return ended,
-            };
-            self.signal = Some(signal);
-            // A terminal has sent these to the command too.
-            let has_it = io::stdin().is_terminal() && [Signal::INT, Signal::QUIT].contains(&signal);
-            self.send((!has_it).then_some(signal));
+                signal = signals.next() => {
+                    self.signal = Some(signal);
+                    // The terminal has sent these to the command too.
+                    let in_foreground = || processes().any(|process| process.id == getpid() && process.in_foreground);
+                    if !([Signal::INT, Signal::QUIT].contains(&signal) && in_foreground()) {
+                        self.send(signal);
+                    }
+                }
+                // This also reaps the orphans.
+                _ = self.exits.recv() => while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
+                    if pid == Pid::from_child(&self.child) {
+                        return Ok(ExitStatus::from_raw(status.as_raw()));
+                    }
+                },
+            }
         }
     }
 
     /// Ends all processes that are left: with SIGTERM, and after `grace` with SIGKILL.
-    pub(crate) async fn stop(&mut self, grace: Duration) {
-        let until = Instant::now() + grace;
-        self.send((self.signal != Some(Signal::TERM)).then_some(Signal::TERM));
-        while !self.known.is_empty() && Instant::now() < until {
-            sleep(LOOK).await;
-            self.send(None);
+    pub(crate) async fn stop(&self, grace: Duration) {
+        let kill_at = Instant::now() + grace;
+        if self.signal != Some(Signal::TERM) {
+            self.send(Signal::TERM);
         }
-        self.send(Some(Signal::KILL));
+        // A process of another user survives SIGKILL too.
+        while !self.descendants().is_empty() && Instant::now() < kill_at + GRACE {
+            if Instant::now() >= kill_at {
+                self.send(Signal::KILL);
+            }
+            sleep(LOOK).await;
+        }
     }
 
-    /// Finds the living processes of the command, and sends each of them the signal, parents first.
-    fn send(&mut self, signal: Option<Signal>) {
-        let leader = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-        let (mut others, mut found) = (processes(), Vec::new());
-        loop {
-            let count = found.len();
-            others.retain(|&(pid, parent, group)| {
-                let is_ours =
-                    parent == getpid() || self.known.contains(&pid) || found.contains(&parent) || leader == Some(group);
-                found.extend(is_ours.then_some(pid));
-                !is_ours
-            });
-            if found.len() == count {
-                break;
-            }
+    fn send(&self, signal: Signal) {
+        for pid in self.descendants() {
+            // It may have just ended.
+            let _: Result<_, _> = kill_process(pid, signal);
         }
-        // A process may have just ended.
-        signal.into_iter().for_each(|signal| found.iter().for_each(|pid| _ = kill_process(*pid, signal)));
-        self.known = found;
+    }
+
+    /// The living processes of the command, parents first.
+    fn descendants(&self) -> Vec<Pid> {
+        let mut others = Vec::from_iter(processes().filter(|process| !self.unrelated.contains(&process.id)));
+        let (mut found, mut searched) = (vec![getpid()], 0);
+        while let Some(&parent) = found.get(searched) {
+            found.extend(others.extract_if(.., |process| process.parent == parent).map(|process| process.id));
+            searched += 1;
+        }
+        found.split_off(1)
     }
 }
 
-/// All living processes, each with its parent and its group.
-fn processes() -> Vec<(Pid, Pid, Pid)> {
+struct Process {
+    id: Pid,
+    parent: Pid,
+    /// Whether its group gets the signals of a terminal.
+    in_foreground: bool,
+}
+
+/// All living processes that have a parent.
+fn processes() -> impl Iterator<Item = Process> {
     let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
-    let process = |entry: fs::DirEntry| {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
         let (id, stat) = (pid(entry.file_name().to_str()?)?, fs::read(entry.path().join("stat")).ok()?);
         let stat = String::from_utf8_lossy(&stat);
-        // The name before it may contain any character.
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-        fields.next().filter(|state| *state != "Z")?;
-        Some((id, pid(fields.next()?)?, pid(fields.next()?)?))
-    };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(process).collect()
+        // The program's name comes before these fields, and may contain any character.
+        let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
+        let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
+        (state != "Z").then_some(Process { id, parent: pid(parent)?, in_foreground: group == foreground })
+    })
 }

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt;
 use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
@@ -55,7 +56,9 @@ impl Lock {
         })?;
         let lock = locked.map_err(|signal| Failure::of_signal(signal, ""))?;
         let ran = self.supervise(&lock, &mut signals).await;
-        if let Err(error) = lock.release().await {
+        let interrupted = signals.next().then(|_| tokio::time::sleep(GRACE));
+        let released = tokio::select! { released = lock.release() => released, () = interrupted => Ok(()) };
+        if let Err(error) = released {
             log::warn!("the lock was not released, and is free after {}: {error}", self.ttl);
         }
         ran

@@ -44,7 +44,7 @@ pub(crate) struct Watch {
     #[arg(long, value_name = "KEY", value_parser = crate::key())]
     end: Option<Key>,
 
-    /// Start with the changes of this revision, not with the next write
+    /// Start with the changes of this past revision, not with the next write
     #[arg(long, value_name = "REVISION")]
     from: Option<u64>,
 
@@ -94,7 +94,7 @@ async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result
     command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", kind(event));
     command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
     let mut running = Running::start(&mut command)?;
-    let input = running.child.stdin.take();
+    let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
     let feed = async {
         if let Some(mut input) = input {
             // The command need not read the value.

@@ -64,7 +64,7 @@ pub(super) async fn lock(
     let (Acquire { ttl, lease, wait, value, text }, _) = body::json(app, request, payload, body::SHORT).await?;
     let lease = match lifetime(ttl.map(|ttl| ttl.0), lease)? {
         Lifetime::Ttl(_) if idempotency::key(request.headers())?.is_some() => {
-            let message = "a lock with `ttl` takes no Idempotency-Key; send a `lease`, and a retry gets the same lock";
+            let message = "Idempotency-Key cannot be used with `ttl`; to retry safely, send `lease` instead";
             return Err(ApiError::bad_request(message));
         }
         Lifetime::Ttl(ms) => LockLease::New(Duration::from_millis(ms)),

@@ -31,7 +31,7 @@ use super::query::{self, Query};
 use super::state::AppState;
 use super::{answer, kv};
 use crate::kv::watch::Watcher;
-use crate::kv::{Event, Keys, ReadError};
+use crate::kv::{Event, Keys, ReadError, Rejection};
 
 /// 10 s: proxies close a connection that is silent for a minute, and some for half of that.
 const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
@@ -76,17 +76,10 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     }
     let (began, aside) = (Instant::now(), kv::aside(app, freshness)?);
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
-    // The client may come from a cluster that was deleted. It would wait for a long time, and miss all changes.
-    let seen = from.unwrap_or(0).saturating_sub(1);
-    app.keyspace.catch_up(seen, began + timeout).await?;
-    if app.keyspace.revision() < seen {
-        let latest = app.keyspace.revision();
-        return Err(ApiError::bad_request(format!(
-            "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
-             revision, this is another cluster"
-        )));
-    }
     drop(aside);
+    if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
+        refuse_future(app, request, from - 1, began + timeout).await?;
+    }
     if let Some(wait) = wait {
         return poll(app, watcher, previous, began + wait).await;
     }
@@ -102,6 +95,24 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     // nginx would hold the events back.
     head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
     Ok(muster_listener::endless(head, pieces.boxed_local())?)
+}
+
+/// Waits until this node has the revision that the client has `seen`. The client may have it from a deleted cluster, and
+/// its watch would then skip every change up to that revision.
+async fn refuse_future(app: &AppState, request: &HttpRequest, seen: u64, deadline: Instant) -> Result<(), ApiError> {
+    let _aside = app.admission.await_others()?;
+    app.keyspace.catch_up(seen, deadline).await?;
+    match app.keyspace.revision() {
+        latest if latest >= seen => Ok(()),
+        // This event tells a page to list the keys again.
+        _ if request.headers().contains_key(LAST_EVENT_ID) => {
+            Err(Rejection::Compacted { oldest: app.keyspace.history().unwrap_or_default().oldest_event() }.into())
+        }
+        latest => Err(ApiError::bad_request(format!(
+            "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
+             revision, this is another cluster"
+        ))),
+    }
 }
 
 fn keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
