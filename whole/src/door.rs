@@ -51,7 +51,7 @@ impl Door for Worker {
 }
 
 /// Carries a request out.
-pub(crate) async fn perform(keyspace: &Keyspace, ask: Ask) -> Reply {
+pub(crate) async fn perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Reply {
     match try_to_perform(keyspace, ask).await {
         Ok(reply) => reply,
         Err(
@@ -62,7 +62,7 @@ pub(crate) async fn perform(keyspace: &Keyspace, ask: Ask) -> Reply {
     }
 }
 
-async fn try_to_perform(keyspace: &Keyspace, ask: Ask) -> Result<Reply, WriteError> {
+async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, WriteError> {
     let accounts = PageQuery::from(Keys::Prefix(ACCOUNTS.into()));
     let listed = |page: &Page| page.items.iter().map(|(key, versioned)| (text(key), found(versioned))).collect();
     Ok(match ask {
@@ -100,7 +100,10 @@ async fn try_to_perform(keyspace: &Keyspace, ask: Ask) -> Result<Reply, WriteErr
             keyspace.write(Put { lifetime, ..Put::new(key, "") }.into(), None, TIMEOUT).await.map(|_| Reply::Done)?
         }
         Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
-        Ask::Lock => match keyspace.lock(&LOCK.into(), (LockLease::New(TTL), Bytes::new()), WAIT, TIMEOUT).await? {
+        Ask::Lock => match keyspace
+            .lock(&LOCK.into(), (LockLease::New(TTL), Bytes::new()), WAIT, std::future::pending(), TIMEOUT)
+            .await?
+        {
             Some(holder) => Reply::Locked(holder.token, holder.lease),
             None => Reply::Failed("the lock is taken".to_owned()),
         },
