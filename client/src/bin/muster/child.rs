@@ -66,7 +66,8 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
         set_child_subreaper(Some(getpid()))?;
-        let unrelated = processes().filter(|process| process.parent == getpid()).map(|process| process.id).collect();
+        let unrelated =
+            processes().filter(|process| process.parent == Some(getpid())).map(|process| process.id).collect();
         let exits = unix::signal(SignalKind::child())?;
         Ok(Self { child: command.spawn()?, signal: None, unrelated, exits })
     }
@@ -121,7 +122,7 @@ impl Running {
         let mut others = Vec::from_iter(processes().filter(|process| !self.unrelated.contains(&process.id)));
         let (mut found, mut searched) = (vec![getpid()], 0);
         while let Some(&parent) = found.get(searched) {
-            found.extend(others.extract_if(.., |process| process.parent == parent).map(|process| process.id));
+            found.extend(others.extract_if(.., |process| process.parent == Some(parent)).map(|process| process.id));
             searched += 1;
         }
         found.split_off(1)
@@ -130,12 +131,13 @@ impl Running {
 
 struct Process {
     id: Pid,
-    parent: Pid,
+    /// `None` if it is outside this container.
+    parent: Option<Pid>,
     /// Whether its group gets the signals of a terminal.
     in_foreground: bool,
 }
 
-/// All living processes that have a parent.
+/// All living processes.
 fn processes() -> impl Iterator<Item = Process> {
     let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
@@ -144,6 +146,6 @@ fn processes() -> impl Iterator<Item = Process> {
         // The program's name comes before these fields, and may contain any character.
         let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
         let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
-        (state != "Z").then_some(Process { id, parent: pid(parent)?, in_foreground: group == foreground })
+        (state != "Z").then_some(Process { id, parent: pid(parent), in_foreground: group == foreground })
     })
 }
