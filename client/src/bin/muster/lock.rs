@@ -56,8 +56,12 @@ impl Lock {
         })?;
         let lock = locked.map_err(|signal| Failure::of_signal(signal, ""))?;
         let ran = self.supervise(&lock, &mut signals).await;
+        // After a signal, the user does not wait long for an unreachable cluster.
         let interrupted = signals.next().then(|_| tokio::time::sleep(GRACE));
-        let released = tokio::select! { released = lock.release() => released, () = interrupted => Ok(()) };
+        let released = tokio::select! {
+            released = lock.release() => released.map_err(|error| error.to_string()),
+            () = interrupted => Err("a signal ended the attempt".to_owned()),
+        };
         if let Err(error) = released {
             log::warn!("the lock was not released, and is free after {}: {error}", self.ttl);
         }
