@@ -8,7 +8,7 @@ use futures_util::{Stream, StreamExt};
 use muster_client::Error;
 use muster_client::api::txn::Operation;
 use muster_client::api::watch::EventKind;
-use muster_e2e::cli::muster;
+use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, eventually};
 use tokio::time::timeout;
@@ -87,13 +87,16 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     assert_eq!(next(&mut leaders).await, None);
 }
 
+/// Runs `muster ARGS -- sh -c SCRIPT`.
+async fn with_script(cluster: &Cluster, args: &[&str], script: &str) -> CommandOutput {
+    muster(&[&["--endpoint", &cluster.endpoint(0)], args, &["--", "sh", "-c", script]].concat()).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_run_for_each_change_and_under_a_lock() {
     let cluster = Cluster::start(1).await;
-    let (endpoint, client) = (cluster.endpoint(0), cluster.client());
-    let run = async |args: &[&str], script: &str| {
-        muster(&[&["--endpoint", &endpoint], args, &["--", "sh", "-c", script]].concat()).await
-    };
+    let client = cluster.client();
+    let run = async |args: &[&str], script: &str| with_script(&cluster, args, script).await;
 
     let put = client.put("jobs/1", "first").await.unwrap().revision;
     client.put("other", "").await.unwrap();
@@ -126,10 +129,8 @@ async fn commands_run_for_each_change_and_under_a_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signal_ends_a_command_and_its_children() {
     let cluster = Cluster::start(1).await;
-    let (endpoint, client) = (cluster.endpoint(0), cluster.client());
-    let run = async |args: &[&str], script: &str| {
-        muster(&[&["--endpoint", &endpoint], args, &["--", "sh", "-c", script]].concat()).await
-    };
+    let client = cluster.client();
+    let run = async |args: &[&str], script: &str| with_script(&cluster, args, script).await;
     // The child is an orphan, has a process group of its own, and ignores the signal.
     let script = |signal| {
         format!(r#"setsid -f sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; sleep 9"#)
@@ -139,10 +140,12 @@ async fn a_signal_ends_a_command_and_its_children() {
         assert_eq!(client.holder("backup").await.unwrap(), None);
     }
 
-    // The first command leaves a child that holds its input open and reads nothing.
+    // The first command leaves a child that holds its input open and reads nothing. Only the second command ends it.
     client.put("job", vec![0; 500_000]).await.unwrap();
     let second = client.put("job", "").await.unwrap().revision;
-    let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ exec 3<&0; sleep 5 <&3 >&- 2>&- & exit; }}");
+    let pid = cluster.folder("pid").display().to_string();
+    let leave_child = format!("exec 3<&0; sleep 50 <&3 >&- 2>&- & echo $! >{pid}; exit");
+    let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ {leave_child}; }}; kill $(cat {pid}) || exit 9");
     let said = run(&["watch", "job", "--from", "1"], &format!("{idle}; {}", script("TERM"))).await.exits(143);
     assert!(said.out.is_empty() && said.err.contains(&format!("--from {second}")), "{}", said.err);
 
@@ -157,10 +160,10 @@ async fn a_signal_ends_a_command_and_its_children() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
     let cluster = Cluster::start(1).await;
-    let (endpoint, node) = (cluster.endpoint(0), cluster.nodes[0].process.pid());
+    let node = cluster.nodes[0].process.pid();
     let now = "date +%s.%N";
     let script = format!("trap '{now}; kill -CONT {node}' TERM; {now}; kill -STOP {node}; sleep 50 & wait");
-    let said = muster(&["--endpoint", &endpoint, "lock", "backup", "--ttl", "4s", "--", "sh", "-c", &script]).await;
+    let said = with_script(&cluster, &["lock", "backup", "--ttl", "4s"], &script).await;
     let times: Vec<f64> = said.exits(1).out.lines().map(|time| time.parse().unwrap()).collect();
     // SIGTERM is due after 2.75 s.
     assert!(times[1] - times[0] < 3.7, "{times:?}");
