@@ -152,7 +152,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     {
         violations.push(Violation { judge: "processes", what });
     }
-    // Also after a violation: a lease that ended during the comparison below would look like a second one.
+    // Wait for the leases even after a violation. Otherwise a key could expire while the nodes are compared.
     if gave_up.is_none() && coordinates(plan) {
         let finished = surviving(coordination::finish(&door(&world, None))).await;
         violations.extend(finished.err().map(|what| Violation { judge: "leases", what }));

@@ -21,7 +21,7 @@ use crate::storage::state::{Progress, State};
 
 /// How often the leader looks for leases that are due. A lease ends up to this much late.
 const LOOK: Duration = Duration::from_millis(100);
-/// Leases that one entry ends. Other writes wait while it is applied, on a slow machine for about 15 ms.
+/// Leases that one entry ends. Other writes wait while it is applied: with 500, their 99th percentile exceeded 100 ms.
 const AT_ONCE: usize = 200;
 /// While there are leases, the leader proposes an expiry every 10 s, even an empty one. Its stamp tells a node that
 /// restarts how much time has passed.
