@@ -1,0 +1,174 @@
+//! gRPC on one HTTP/2 stream, for servers and clients.
+//!
+//! ```text
+//! headers    content-type: application/grpc
+//! data       for each message: u8 compressed, u32 length (big-endian), protobuf
+//! trailers   grpc-status, grpc-message; only in a response
+//! ```
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use h2::{RecvStream, SendStream};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
+
+use crate::{Code, Message, Status};
+
+/// The content type of requests and responses.
+pub const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
+/// Bytes before each message.
+const PREFIX: usize = 5;
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// The bytes before a message of `length` bytes.
+pub fn prefix(length: u32) -> [u8; PREFIX] {
+    let [a, b, c, d] = length.to_be_bytes();
+    [0, a, b, c, d]
+}
+
+/// A message of less than 4 GiB, with its prefix.
+pub fn frame(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut frame = Vec::with_capacity(PREFIX + length);
+    frame.extend(prefix(length as u32));
+    // A vector has room for any message.
+    let _ = message.encode(&mut frame);
+    frame.into()
+}
+
+/// Decodes a message without its prefix.
+///
+/// # Errors
+/// When the bytes are not that message.
+pub fn decode<M: Message>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::new(Code::InvalidArgument, format!("{:.300}", error.to_string())))
+}
+
+/// Splits the data of a stream into messages.
+#[derive(Debug, Default)]
+pub struct Deframer(BytesMut);
+
+impl Deframer {
+    /// Adds data.
+    pub fn push(&mut self, data: &[u8]) {
+        self.0.extend_from_slice(data);
+    }
+
+    /// The bytes that wait for the rest of their message.
+    pub fn pending(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The next message, if it is complete.
+    ///
+    /// # Errors
+    /// As soon as its prefix says that it is compressed or longer than `limit`.
+    pub fn poll(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
+        let Some(&[compressed, a, b, c, d]) = self.0.first_chunk() else { return Ok(None) };
+        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+        if compressed != 0 {
+            return Err(Status::new(Code::Unimplemented, "compressed messages are not supported"));
+        }
+        if length > limit {
+            return Err(Status::TOO_LARGE);
+        }
+        if self.0.len() < PREFIX + length {
+            return Ok(None);
+        }
+        self.0.advance(PREFIX);
+        let message = self.0.split_to(length).freeze();
+        if self.0.is_empty() {
+            // An idle stream must not keep the buffer.
+            self.0 = BytesMut::new();
+        }
+        Ok(Some(message))
+    }
+}
+
+/// The messages that arrive on a stream.
+#[derive(Debug)]
+pub struct Inbox {
+    stream: RecvStream,
+    deframer: Deframer,
+    limit: usize,
+}
+
+impl Inbox {
+    /// For messages of up to `limit` bytes.
+    pub fn new(stream: RecvStream, limit: usize) -> Self {
+        Self { stream, deframer: Deframer::default(), limit }
+    }
+
+    /// The next message; `None` after the last. `admit` may refuse each number of bytes that arrives. Cancel-safe.
+    ///
+    /// # Errors
+    /// When the stream breaks, or a message is refused.
+    pub async fn next(&mut self, mut admit: impl FnMut(usize) -> Result<(), Status>) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(message) = self.deframer.poll(self.limit)? {
+                return Ok(Some(message));
+            }
+            let Some(data) = self.stream.data().await.transpose()? else {
+                let cut = Status::new(Code::InvalidArgument, "the stream ended in the middle of a message");
+                return if self.deframer.pending() == 0 { Ok(None) } else { Err(cut) };
+            };
+            self.stream.flow_control().release_capacity(data.len())?;
+            admit(data.len())?;
+            self.deframer.push(&data);
+        }
+    }
+
+    /// The trailers after the last message.
+    pub(crate) async fn trailers(&mut self) -> Result<HeaderMap, Status> {
+        Ok(self.stream.trailers().await?.unwrap_or_default())
+    }
+}
+
+/// Sends bytes as fast as the other side reads them. h2 by itself would queue any amount.
+///
+/// # Errors
+/// When the stream has ended.
+pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<(), Status> {
+    while !bytes.is_empty() {
+        stream.reserve_capacity(bytes.len());
+        while stream.capacity() == 0 {
+            let closed = || Status::new(Code::Canceled, "the stream was closed");
+            poll_fn(|cx| stream.poll_capacity(cx)).await.ok_or_else(closed)??;
+        }
+        stream.send_data(bytes.split_to(stream.capacity().min(bytes.len())), false)?;
+    }
+    Ok(())
+}
+
+/// Adds the result of a call to its trailers, or to the headers of a response without messages.
+pub fn write_status(result: &Result<(), Status>, into: &mut HeaderMap) {
+    let Err(Status { code, message }) = result else { return drop(into.insert(STATUS, HeaderValue::from_static("0"))) };
+    into.insert(STATUS, (*code as u16).into());
+    into.extend(utf8_percent_encode(message, ESCAPED).to_string().try_into().ok().map(|text| (MESSAGE, text)));
+}
+
+/// The inverse of [`write_status`]; `None` if the headers have no status.
+pub fn read_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
+    let code = Code::ALL.get(headers.get(STATUS)?.to_str().ok()?.parse::<usize>().ok()?).unwrap_or(&Code::Unknown);
+    let message = headers.get(MESSAGE).map(|text| percent_decode(text.as_bytes()).decode_utf8_lossy().into_owned());
+    Some(if *code == Code::Ok { Ok(()) } else { Err(Status::new(*code, message.unwrap_or_default())) })
+}
+
+/// Parses the header `grpc-timeout`, such as `500m`.
+pub fn timeout(text: &[u8]) -> Option<Duration> {
+    let (unit, number) = text.split_last()?;
+    let unit = match unit {
+        b'H' => Duration::from_secs(3_600),
+        b'M' => Duration::from_secs(60),
+        b'S' => Duration::from_secs(1),
+        b'm' => Duration::from_millis(1),
+        b'u' => Duration::from_micros(1),
+        b'n' => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some(unit * str::from_utf8(number).ok()?.parse().ok()?)
+}
