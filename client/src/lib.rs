@@ -6,12 +6,16 @@
 #![cfg_attr(feature = "flags", doc = "- [`logging`]: the log of the servers and the command line.")]
 
 pub mod api;
+#[cfg(feature = "http")]
+pub mod checksum;
 #[cfg(feature = "flags")]
 pub mod flags;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "flags")]
 pub mod logging;
+#[cfg(feature = "tls")]
+pub mod tls;
 
 #[cfg(feature = "http")]
 pub use http::{Client, Error};

@@ -14,10 +14,11 @@ use actix_web::body::{BodySize, MessageBody};
 use actix_web::web::Bytes;
 use actix_web::{HttpResponse, HttpResponseBuilder};
 use futures_util::StreamExt;
-use futures_util::stream::LocalBoxStream;
+use futures_util::stream::{self, LocalBoxStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::tls::{self, Socket};
 
 /// Ten minutes: a client that has not read for so long is closed. Until then it costs one piece of the body.
 const STALL: Duration = Duration::from_secs(600);
@@ -49,6 +50,14 @@ pub fn endless(mut head: HttpResponseBuilder, pieces: Pieces) -> Result<HttpResp
     Ok(response)
 }
 
+/// Like [`endless`], with each piece as one chunk. Clients of etcd's JSON gateway read chunk by chunk.
+pub fn endless_chunks(head: HttpResponseBuilder, pieces: Pieces) -> Result<HttpResponse, TooManyStreams> {
+    let chunk = |piece: Bytes| [format!("{:x}\r\n", piece.len()).as_bytes(), &piece, b"\r\n"].concat().into();
+    let mut response = endless(head, pieces.chain(stream::iter([Bytes::new()])).map(chunk).boxed_local())?;
+    response.head_mut().no_chunking(false);
+    Ok(response)
+}
+
 /// Sets the room of this worker, which serves up to so many connections.
 pub(crate) fn make_room(connections: usize) {
     ROOM.set(connections - connections / 4);
@@ -60,7 +69,7 @@ pub(crate) fn begun() -> Option<Pieces> {
 }
 
 /// Writes a body until it ends or the client leaves.
-pub(crate) async fn send(mut stream: TcpStream, mut pieces: Pieces) -> io::Result<()> {
+pub(crate) async fn send(mut stream: Socket, mut pieces: Pieces) -> io::Result<()> {
     loop {
         let mut piece = tokio::select! {
             piece = pieces.next() => match piece {
@@ -71,9 +80,8 @@ pub(crate) async fn send(mut stream: TcpStream, mut pieces: Pieces) -> io::Resul
             _ = stream.read_u8() => return Ok(()),
         };
         while !piece.is_empty() {
-            let Ok(written) = timeout(STALL, stream.write_buf(&mut piece)).await else {
-                return stream.set_zero_linger();
-            };
+            let write = async { stream.write_buf(&mut piece).await.and(stream.flush().await) };
+            let Ok(written) = timeout(STALL, write).await else { return tls::tcp(&stream).set_zero_linger() };
             written?;
         }
     }

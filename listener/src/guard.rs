@@ -11,10 +11,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use actix_web::HttpResponse;
 use actix_web::http::Method;
-use actix_web::http::header::{HOST, HeaderMap, HeaderName, ORIGIN};
+use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
+use actix_web::{HttpRequest, HttpResponse};
 use muster_client::api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+use muster_client::tls::Renewing;
+use subtle::ConstantTimeEq;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -32,12 +34,16 @@ impl Guard {
         Self { names: address.ip().to_canonical().is_loopback().then(names) }
     }
 
-    /// The response to a request that is refused.
-    pub(crate) fn refusal(&self, method: &Method, headers: &HeaderMap) -> Option<HttpResponse> {
-        let message = self.objection(method, headers)?;
-        let outcome = (!is_read(method)).then_some(Outcome::NotApplied);
-        let error = ErrorDetail::new(ErrorCode::Forbidden, message, outcome);
-        Some(HttpResponse::Forbidden().json(ErrorBody { error }))
+    /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
+    pub(crate) fn refusal(&self, request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<HttpResponse> {
+        let (mut head, code, message) = match lacking(request, token).filter(|_| !is_health_check(request.path())) {
+            Some(objection) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, objection.to_owned()),
+            None => {
+                (HttpResponse::Forbidden(), ErrorCode::Forbidden, self.objection(request.method(), request.headers())?)
+            }
+        };
+        let outcome = (!is_read(request.method())).then_some(Outcome::NotApplied);
+        Some(head.json(ErrorBody { error: ErrorDetail::new(code, message, outcome) }))
     }
 
     /// Why a request is refused, if it is.
@@ -63,6 +69,21 @@ impl Guard {
         };
         is_foreign.then(|| "a web page of another site may not change anything here; nothing was done".to_owned())
     }
+}
+
+/// The credential that a request lacks.
+fn lacking(request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<&'static str> {
+    crate::peer(request).and_then(|peer| peer.objection).or_else(|| {
+        let token = token.filter(|_| request.path() != "/metrics")?.current();
+        let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
+        let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
+        (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
+    })
+}
+
+/// Whether a path tells only whether the server is well. Orchestrators ask for it without any credentials.
+fn is_health_check(path: &str) -> bool {
+    matches!(path, "/livez" | "/readyz" | "/health")
 }
 
 fn is_read(method: &Method) -> bool {

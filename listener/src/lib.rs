@@ -1,5 +1,5 @@
-//! The HTTP/1.1 server of both services: actix-web over a stream of our own, which closes connections that make no
-//! progress.
+//! The client port of both services. Each connection is a stream of our own, which is closed if it makes no progress.
+//! actix-web serves HTTP/1.1 on it, and h2 serves HTTP/2. `tls` tells them apart.
 //!
 //! actix-web's own `HttpServer` takes no stream, so its parts are put together here. See `watch` for the reason.
 //!
@@ -9,9 +9,11 @@
 mod endless;
 mod files;
 mod guard;
+mod http2;
 mod io_cause;
 mod outgoing;
 mod stream;
+mod tls;
 mod watch;
 
 use std::future::poll_fn;
@@ -19,6 +21,7 @@ use std::io;
 use std::net::TcpListener;
 use std::num::NonZero;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -30,21 +33,42 @@ use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpRequest};
-use socket2::SockRef;
+use muster_client::tls::Renewing;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-pub use endless::{TooManyStreams, endless};
+pub use endless::{TooManyStreams, endless, endless_chunks};
 pub use files::can_open;
 use guard::Guard;
+pub use http2::Http2;
 pub use io_cause::IoCause;
 pub use outgoing::{Outgoing, TooMuchUnread};
 use stream::WatchedStream;
+pub use tls::{Peer, Tls, TlsFlags};
 use watch::{Progress, Watch, Watched};
 
 /// 256 KiB of an answer wait in the kernel for each client that does not read; the kernel may use twice as much. Its
 /// default is 4 MiB, or 40 GiB for ten thousand such clients. 256 KiB fill a line of 100 Mbit/s up to a round trip of
 /// 20 ms.
 const SEND_BUFFER: usize = 256 * 1024;
+
+/// After a minute of silence, the kernel checks whether the client is still there.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// What a service offers besides its routes.
+#[derive(Clone, Default)]
+pub struct Site {
+    /// On loopback, the server answers only to localhost, to IP addresses and to these host names.
+    pub names: Vec<String>,
+    /// Headers of every response in HTTP/1.1.
+    pub headers: Vec<(HeaderName, HeaderValue)>,
+    /// With it, clients must use TLS.
+    pub tls: Option<Tls>,
+    /// With it, all requests except health checks and `/metrics` need `Authorization: Bearer` and this token.
+    pub token: Option<Arc<Renewing<String>>>,
+    /// Without it, clients must use HTTP/1.1.
+    pub http2: Option<Http2>,
+}
 
 /// How a service listens.
 #[derive(Debug, Clone)]
@@ -75,18 +99,11 @@ pub struct Limits {
 
 /// Serves `routes` on threads of its own. Must be called within a tokio runtime. The server has to be polled to stop.
 ///
-/// Every response carries `headers` and `Cache-Control: no-store`, since a cached response may be older than an
-/// acknowledged write. On loopback, the server answers only to localhost, to IP addresses and to `names`.
+/// Every response carries `Cache-Control: no-store`, since a cached response may be older than an acknowledged write.
 ///
 /// # Errors
 /// When the system refuses a setting of the socket, or too few files may be open.
-pub fn serve<R>(
-    listener: TcpListener,
-    mut limits: Limits,
-    names: &[String],
-    mut headers: Vec<(HeaderName, HeaderValue)>,
-    routes: R,
-) -> io::Result<Server>
+pub fn serve<R>(listener: TcpListener, mut limits: Limits, mut site: Site, routes: R) -> io::Result<Server>
 where
     R: Fn(&mut ServiceConfig) + Clone + Send + 'static,
 {
@@ -102,18 +119,19 @@ where
         .shutdown_timeout(limits.shutdown_seconds);
     // Accepted sockets have it from this one.
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
+    SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();
-    let guard = Guard::new(listener.local_addr()?, names);
-    headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
+    let guard = Guard::new(listener.local_addr()?, &site.names);
+    site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
     let factory = move || {
         let (limits, routes, stopping, guard) = (limits.clone(), routes.clone(), stopping.clone(), guard.clone());
-        let headers = Rc::<[_]>::from(&*headers);
+        let site = Rc::new(site.clone());
         fn_factory(move || {
-            let (routes, stopping, guard, headers) =
-                (routes.clone(), stopping.clone(), guard.clone(), Rc::clone(&headers));
+            let (routes, stopping, guard, site) = (routes.clone(), stopping.clone(), guard.clone(), Rc::clone(&site));
+            let (own_site, own_stopping, head) = (Rc::clone(&site), stopping.clone(), limits.head);
             let app = App::new().configure(routes).wrap_fn(move |request, app| {
-                let headers = Rc::clone(&headers);
-                let answer = match guard.refusal(request.method(), request.headers()) {
+                let site = Rc::clone(&site);
+                let answer = match guard.refusal(request.request(), site.token.as_deref()) {
                     None => Ok(app.call(request)),
                     Some(refusal) => Err(request.into_response(refusal)),
                 };
@@ -122,7 +140,7 @@ where
                         Ok(answer) => answer.await?,
                         Err(refused) => refused,
                     };
-                    for (name, value) in headers.iter() {
+                    for (name, value) in &site.headers {
                         response.headers_mut().insert(name.clone(), value.clone());
                     }
                     Ok(response)
@@ -136,7 +154,10 @@ where
                     let stopping = stopping.clone();
                     async move { stopping.notified().await }
                 })
-                .on_connect_ext(|stream: &WatchedStream, data| drop(data.insert(Rc::clone(&stream.progress))))
+                .on_connect_ext(|stream: &WatchedStream, data| {
+                    data.insert(Rc::clone(&stream.progress));
+                    data.insert(Rc::clone(&stream.peer));
+                })
                 .finish(map_config(app, |()| AppConfig::default()));
             endless::make_room(limits.connections_per_worker);
             let watch = Rc::new(Watch::new(&limits));
@@ -144,7 +165,24 @@ where
                 let http = Rc::new(http.new_service(()).await?);
                 // It ends with the worker's thread.
                 tokio::task::spawn_local(Rc::clone(&watch).run());
-                Ok::<_, ()>(fn_service(move |stream: TcpStream| connection(Rc::clone(&http), stream, watch.enter())))
+                Ok::<_, ()>(fn_service(move |stream: TcpStream| {
+                    let (http, site, stopping, watched) =
+                        (Rc::clone(&http), Rc::clone(&own_site), own_stopping.clone(), watch.enter());
+                    async move {
+                        let opened = tokio::select! {
+                            biased;
+                            opened = Box::pin(open(&site, stream, &watched, head)) => opened?,
+                            () = stopping.notified() => return Ok(()),
+                        };
+                        match (opened, &site.http2) {
+                            ((stream, true), Some(answer)) => {
+                                let served = Box::pin(http2::serve(stream, answer, head, stopping.notified())).await;
+                                served.map_err(|error| io::Error::other(error).into())
+                            }
+                            ((stream, _), _) => http1(http, stream).await,
+                        }
+                    }
+                }))
             }
         })
     };
@@ -157,16 +195,36 @@ pub async fn client_left(request: &HttpRequest) {
     let _: Result<_, _> = progress.has_left.subscribe().wait_for(|has_left| *has_left).await;
 }
 
-/// Serves one connection until it ends or makes no progress.
-async fn connection<S>(http: Rc<S>, stream: TcpStream, watched: Watched) -> Result<(), DispatchError>
+/// The other end of a request's connection.
+pub fn peer(request: &HttpRequest) -> Option<&Peer> {
+    request.conn_data::<Rc<Peer>>().map(Rc::as_ref)
+}
+
+/// Waits up to `limit` for TLS and the first bytes. Also returns whether the client uses HTTP/2.
+async fn open(site: &Site, stream: TcpStream, watched: &Watched, limit: Duration) -> io::Result<(WatchedStream, bool)> {
+    // Answers are written whole, so waiting for more data would only delay them.
+    let _ = stream.set_nodelay(true);
+    let opened = async {
+        let (socket, peer) = tls::accept(site.tls.as_ref(), stream).await?;
+        let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.progress));
+        stream.is_http2().await.map(|is_http2| (stream, is_http2))
+    };
+    let given_up = poll_fn(|cx| {
+        watched.progress.waits(cx);
+        if watched.progress.is_given_up() { Poll::Ready(()) } else { Poll::Pending }
+    });
+    tokio::select! {
+        opened = tokio::time::timeout(limit, opened) => opened?,
+        () = given_up => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// Serves HTTP/1.1 until the connection ends or makes no progress.
+async fn http1<S>(http: Rc<S>, stream: WatchedStream) -> Result<(), DispatchError>
 where
     S: Service<Incoming, Response = (), Error = DispatchError>,
 {
-    // Answers are written whole, so waiting for more data would only delay them.
-    let _ = stream.set_nodelay(true);
-    let from = stream.peer_addr().ok();
-    let progress = &watched.progress;
-    let stream = WatchedStream::new(stream, Rc::clone(progress));
+    let (progress, from) = (Rc::clone(&stream.progress), stream.peer.address);
     // On the heap, so that its memory is free once an endless body has begun.
     let mut dispatcher = Box::pin(http.call((stream, Protocol::Http1, from)));
     let mut endless = None;

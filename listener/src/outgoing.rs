@@ -59,7 +59,15 @@ impl Outgoing {
     /// # Errors
     /// When they do not fit the budget now.
     pub fn counted(&self, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
-        if bytes.len() <= LONG {
+        self.counted_beyond(LONG, bytes)
+    }
+
+    /// The same for bytes that are longer than `short`.
+    ///
+    /// # Errors
+    /// When they do not fit the budget now.
+    pub fn counted_beyond(&self, short: usize, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
+        if bytes.len() <= short {
             return Ok(bytes);
         }
         // Added before the check, so that two answers cannot both take the last of the budget.

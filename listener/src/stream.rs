@@ -5,25 +5,36 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use crate::tls::{Peer, Socket};
 use crate::watch::Progress;
 
-/// The stream that actix reads and writes.
+/// The stream that actix or h2 reads and writes.
 #[derive(Debug)]
 pub(crate) struct WatchedStream {
     /// `None` only while it is dropped.
-    stream: Option<TcpStream>,
+    stream: Option<Socket>,
+    /// The first bytes, which were read to tell the protocol.
+    first: Vec<u8>,
+    pub(crate) peer: Rc<Peer>,
     pub(crate) progress: Rc<Progress>,
 }
 
 impl WatchedStream {
-    pub(crate) fn new(stream: TcpStream, progress: Rc<Progress>) -> Self {
-        Self { stream: Some(stream), progress }
+    pub(crate) fn new(stream: Socket, peer: Peer, progress: Rc<Progress>) -> Self {
+        Self { stream: Some(stream), first: Vec::new(), peer: Rc::new(peer), progress }
     }
 
-    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+    /// Whether the client begins with the preface of HTTP/2.
+    pub(crate) async fn is_http2(&mut self) -> io::Result<bool> {
+        let mut first = [0; 3];
+        self.read_exact(&mut first).await?;
+        self.first = first.into();
+        Ok(&first == b"PRI")
+    }
+
+    fn stream(&mut self) -> io::Result<Pin<&mut Socket>> {
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
@@ -38,8 +49,17 @@ impl Drop for WatchedStream {
 
 impl AsyncRead for WatchedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.first.is_empty() {
+            let length = self.first.len().min(into.remaining());
+            into.put_slice(self.first.drain(..length).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         let before = into.filled().len();
-        let read = self.stream()?.poll_read(cx, into);
+        let read = match self.stream()?.poll_read(cx, into) {
+            // Many clients close without ending TLS first. HTTP notices by itself if a request is cut short.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => read,
+        };
         self.progress.read(into.filled().len() - before);
         if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
             self.progress.has_left.send_replace(true);
@@ -60,7 +80,10 @@ impl AsyncWrite for WatchedStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream()?.poll_flush(cx)
+        // TLS has a buffer of its own.
+        let flushed = self.stream()?.poll_flush(cx);
+        self.progress.flushed(flushed.is_ready());
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -25,10 +25,10 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::Limits;
+use crate::tls::{self, Socket};
 
 /// How often the connections are checked, and how exact their limits are.
 const TICK: Duration = Duration::from_secs(1);
@@ -56,11 +56,15 @@ pub(crate) struct Progress {
     unanswered: Cell<u64>,
     most_unanswered: u64,
     given_up: Cell<bool>,
+    /// Whether TLS holds bytes that the socket has not taken.
+    is_unflushed: Cell<bool>,
+    /// The open calls, if the connection uses HTTP/2. Such a connection may be silent for any time.
+    calls: Cell<Option<usize>>,
     /// True once the client has closed its side.
     pub(crate) has_left: watch::Sender<bool>,
     waker: RefCell<Option<Waker>>,
     /// The socket of an endless body, after actix has dropped it.
-    stream: RefCell<Option<TcpStream>>,
+    stream: RefCell<Option<Socket>>,
 }
 
 impl Progress {
@@ -85,6 +89,24 @@ impl Progress {
         }
     }
 
+    /// A flush `is_done`, or found no room.
+    pub(crate) fn flushed(&self, is_done: bool) {
+        match (self.is_unflushed.replace(!is_done), is_done) {
+            (_, false) => self.blocked(),
+            (true, true) => self.wrote(),
+            (false, true) => {}
+        }
+    }
+
+    /// So many calls of HTTP/2 are open.
+    pub(crate) fn set_calls(&self, calls: usize) {
+        self.calls.set(Some(calls));
+    }
+
+    fn is_idle(&self) -> bool {
+        self.calls.get().map_or(self.phase.get() == Phase::Resting, |calls| calls == 0)
+    }
+
     /// Whether it is to be closed.
     pub(crate) fn is_given_up(&self) -> bool {
         self.given_up.get() || self.unanswered.get() > self.most_unanswered
@@ -101,17 +123,17 @@ impl Progress {
     }
 
     /// actix has dropped the socket. It is closed, unless an endless body needs it.
-    pub(crate) fn release(&self, stream: TcpStream) {
+    pub(crate) fn release(&self, stream: Socket) {
         if self.phase.get() == Phase::Endless {
             self.stream.replace(Some(stream));
         } else if self.is_given_up() && self.is_stuck() {
             // Otherwise the kernel would keep the unread answer for many minutes.
-            let _ = stream.set_zero_linger();
+            let _ = tls::tcp(&stream).set_zero_linger();
         }
     }
 
     /// The socket of an endless body.
-    pub(crate) fn take_stream(&self) -> Option<TcpStream> {
+    pub(crate) fn take_stream(&self) -> Option<Socket> {
         self.stream.take()
     }
 
@@ -180,6 +202,8 @@ impl Watch {
             unanswered: Cell::new(0),
             most_unanswered: self.most_unanswered,
             given_up: Cell::new(false),
+            is_unflushed: Cell::new(false),
+            calls: Cell::new(None),
             has_left: watch::Sender::new(false),
             waker: RefCell::new(None),
             stream: RefCell::new(None),
@@ -203,6 +227,7 @@ impl Watch {
             let ticks = progress.ticks.get().saturating_add(1);
             progress.ticks.set(ticks);
             let limit = match progress.phase.get() {
+                Phase::Resting | Phase::Asking if progress.calls.get().is_some() => u32::MAX,
                 Phase::Resting => self.resting,
                 Phase::Asking => self.asking,
                 Phase::Stuck => self.stuck,
@@ -218,10 +243,8 @@ impl Watch {
     /// Closes the connections that have rested longest, a sixteenth of all at once so that this is seldom needed.
     fn make_room(&self) {
         let connections = self.connections.borrow();
-        let mut resting: Vec<&Rc<Progress>> = connections
-            .values()
-            .filter(|progress| progress.phase.get() == Phase::Resting && !progress.given_up.get())
-            .collect();
+        let mut resting: Vec<&Rc<Progress>> =
+            connections.values().filter(|progress| progress.is_idle() && !progress.given_up.get()).collect();
         resting.sort_by_key(|progress| std::cmp::Reverse(progress.ticks.get()));
         let gone = resting.len().min(self.room / 16 + 1);
         for progress in resting.into_iter().take(gone) {

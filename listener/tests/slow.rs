@@ -39,7 +39,7 @@ fn served(connections_per_worker: usize) -> SocketAddr {
     };
     std::thread::spawn(move || {
         rt::System::new().block_on(async move {
-            muster_listener::serve(listener, limits, &[], Vec::new(), |routes| {
+            muster_listener::serve(listener, limits, Default::default(), |routes| {
                 routes
                     .route("/short", web::get().to(|| async { HttpResponse::Ok().body("short") }))
                     .route("/long", web::get().to(|| async { HttpResponse::Ok().body(vec![b'x'; LONG]) }))

@@ -11,9 +11,11 @@
 //! - [`storage`]: the data on disk: log, state, snapshots.
 //! - [`parts`]: a node without its client port.
 //! - [`recovery`]: continues from one disk after the majority of the disks was lost.
+//! - [`backup`]: writes and restores backups, and reads the snapshot files of etcd.
 //! - `metrics`: the text format of `/metrics`.
 
 mod api;
+pub mod backup;
 pub mod flags;
 #[cfg(test)]
 mod fuzz;

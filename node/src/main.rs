@@ -19,12 +19,15 @@ fn main() -> ExitCode {
     small_pages();
     muster_client::logging::start(log::LevelFilter::Info);
     match &flags.command {
-        Some(Command::Recover(how)) => exit(muster_node::recovery::run(&flags.data_dir, how).map(|text| {
-            // A closed pipe does not undo the recovery.
-            let _: Result<_, _> = std::io::stdout().write_all(text.as_bytes());
-        })),
+        Some(Command::Recover(how)) => exit(muster_node::recovery::run(&flags.data_dir, how).map(print)),
+        Some(Command::Restore { file }) => exit(muster_node::backup::restore::run(file, &flags).map(print)),
         None => exit(muster_node::startup::run(flags)),
     }
+}
+
+fn print(text: String) {
+    // A closed pipe does not undo the command.
+    let _: Result<_, _> = std::io::stdout().write_all(text.as_bytes());
 }
 
 fn exit(result: Result<(), impl Display>) -> ExitCode {

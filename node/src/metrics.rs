@@ -4,6 +4,44 @@
 //! from fixed sets or are ids of members, so the number of series is bounded.
 
 use std::fmt::{Display, Write};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// Upper bounds in microseconds, from a local read in memory to the longest wait of a write.
+const BUCKETS: [u64; 14] =
+    [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 5_000_000];
+
+/// A histogram of the times of requests.
+#[derive(Debug, Default)]
+pub(crate) struct Times {
+    /// Not cumulative. The last bucket counts requests slower than every bound.
+    counts: [AtomicU64; BUCKETS.len() + 1],
+    sum_us: AtomicU64,
+}
+
+impl Times {
+    pub(crate) fn add(&self, took: Duration) {
+        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.counts[BUCKETS.partition_point(|&bound| bound < us)].fetch_add(1, Relaxed);
+        self.sum_us.fetch_add(us, Relaxed);
+    }
+
+    /// Adds its samples to the family `name`, unless it is empty.
+    pub(crate) fn write(&self, name: &str, label: (&str, &str), into: &mut Text) {
+        let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
+        if counts == [0; _] {
+            return;
+        }
+        let bounds = BUCKETS.iter().map(|bound| (*bound as f64 / 1e6).to_string()).chain(["+Inf".to_owned()]);
+        let mut below = 0;
+        for (bound, count) in bounds.zip(counts) {
+            below += count;
+            into.sample(&format!("{name}_bucket"), &[label, ("le", &bound)], below);
+        }
+        into.sample(&format!("{name}_sum"), &[label], self.sum_us.load(Relaxed) as f64 / 1e6);
+        into.sample(&format!("{name}_count"), &[label], below);
+    }
+}
 
 /// A page of metrics.
 #[derive(Debug, Default)]

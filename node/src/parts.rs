@@ -9,7 +9,7 @@ use muster_client::api::registry::Registration;
 use muster_cluster::runtime::{Cluster, StampFile, StampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
 use crate::api::admin::Admin;
@@ -169,6 +169,7 @@ impl Parts {
             gossip: gossip.cluster.clone(),
             registries: context.discovery.as_ref().map(Discovery::picture),
             waits_for: waiting,
+            backups: Arc::new(Semaphore::new(2)),
         };
         let joining = Joining {
             context,
@@ -234,7 +235,8 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::api::http::{AppState, server};
+    use crate::api::AppState;
+    use crate::api::http::server;
     use crate::flags;
     use crate::kv::{Freshness, ReadError};
     use crate::members::gossip;
@@ -278,9 +280,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
         let users = Arc::strong_count(&parts.keyspace);
-        let app =
-            AppState::new(parts.id, parts.keyspace.clone(), parts.ring.ring.clone(), parts.admin.clone(), 1 << 20);
-        let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(&[], app).unwrap();
+        let app = AppState::new(&parts, &flags::try_parse(["muster-node".into()]).unwrap());
+        let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(Default::default(), app).unwrap();
         assert!(Arc::strong_count(&parts.keyspace) > users);
         http.stop().await;
         assert_eq!(Arc::strong_count(&parts.keyspace), users);

@@ -14,13 +14,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use log::{error, info, warn};
+use muster_client::tls::FileError;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::{KeyFile, ReadKeysError};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_listener::IoCause;
+use muster_listener::{IoCause, Site};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::api::http::AppState;
+use crate::api::AppState;
 use crate::api::http::server::{self, Bound};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
@@ -93,6 +94,12 @@ pub enum StartError {
     /// The keys cannot be used.
     #[error("{0}; {advice}", advice = keys_advice(.0))]
     Keys(#[from] ReadKeysError),
+    /// A certificate or its key cannot be used.
+    #[error(transparent)]
+    Tls(#[from] FileError),
+    /// A restore was interrupted.
+    #[error("{0} holds a part of a backup, because a restore was interrupted; run the same restore again")]
+    Restoring(PathBuf),
     /// The data of a node that was replaced cannot be moved.
     #[error(
         "the old data in {dir} cannot be set aside ({cause}); {}, then start the node again",
@@ -145,6 +152,9 @@ fn engine_threads() -> usize {
 
 /// Runs until SIGTERM or SIGINT.
 pub fn run(flags: Flags) -> Result<(), StartError> {
+    if crate::backup::restore::is_unfinished(&flags.data_dir) {
+        return Err(StartError::Restoring(flags.data_dir));
+    }
     if set_aside::is_unfinished(&flags.data_dir) {
         set_aside(&flags, set_aside::finish)?;
     }
@@ -177,12 +187,13 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     // This comes first, because a program that reads `ready` may send a signal at once.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let keys = keys(flags)?;
+    let site = Site { names: flags.names(), tls: flags.tls.load()?, ..Site::default() };
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
     let (http, peer) = bind(flags, &data.identity).await?;
     if data.identity.has_left() {
         drop(peer);
-        return report_left(flags, http, &mut stop).await.map(|()| End::Stopped);
+        return report_left(flags, http, site, &mut stop).await.map(|()| End::Stopped);
     }
     let (http_at, peer_at) = (http.address, peer.1.local_addr()?);
     data.identity.keep_ports(http_at.port(), peer_at.port())?;
@@ -210,12 +221,13 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         parts => parts?,
     };
     drop(storage);
-    let Parts { id, keyspace, ring, replication, admin, .. } = &parts;
-    let max_value_size = usize::try_from(flags.max_value_size.0).unwrap_or(usize::MAX);
-    let app = AppState::new(*id, keyspace.clone(), ring.ring.clone(), admin.clone(), max_value_size);
-    let http = http.serve(&flags.names(), app)?;
-    if keys.is_open() && (!http_at.ip().is_loopback() || !peer_at.ip().is_loopback()) {
-        warn!("there are no keys: every host that reaches {http_at} or {peer_at} can read and write all data");
+    let Parts { id, keyspace, replication, .. } = &parts;
+    let http = http.serve(site, AppState::new(&parts, flags))?;
+    if !keyspace.users().borrow().enabled && flags.tls.tls_client_ca.is_none() && !http_at.ip().is_loopback() {
+        warn!("this node knows no users: every host that reaches {http_at} can read and write all data (muster user)");
+    }
+    if keys.is_open() && !peer_at.ip().is_loopback() {
+        warn!("there are no keys: every host that reaches {peer_at} can read and write all data");
     } else if keys.takes_plain() && !keys.is_open() {
         info!(
             "peers without a key are still let in at {peer_at}, until `plain` is removed from the ring (muster keys)"
@@ -290,20 +302,20 @@ fn discover(
         return Ok(None);
     }
     let registration = data.registration(flags, http_at, peer_at);
-    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, registration);
+    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &flags.credentials(), registration);
     discovery.map(Some).map_err(|error| StartError::Flag(error.to_string()))
 }
 
 /// Reports that this node has left its cluster, until it is asked to stop. If it ended, a restart policy would start it
 /// again and again.
-async fn report_left(flags: &Flags, http: Bound, stop: &mut [Signal; 2]) -> Result<(), StartError> {
+async fn report_left(flags: &Flags, http: Bound, site: Site, stop: &mut [Signal; 2]) -> Result<(), StartError> {
     let what = format!(
         "this node has left its cluster for good, and its data is no longer used; to use the machine again, start the \
          node with another --data-dir or remove {} (of a container: its volume)",
         flags.data_dir.display()
     );
     warn!("{what}");
-    let http = http.serve_left(&flags.names(), what)?;
+    let http = http.serve_left(site, what)?;
     let name = asked_to_stop(stop).await;
     info!("{name}: stopping");
     http.stop(true).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use muster_client::api::quantity::Span;
+use muster_listener::TlsFlags;
 
 /// The service through which the nodes of a Muster cluster find each other.
 ///
@@ -38,6 +39,16 @@ pub struct Flags {
     /// are fewer requests. With a shorter one, newcomers are sent to fewer dead nodes.
     #[arg(long, value_name = "DURATION", env = "MUSTER_LEASE", default_value = "5s", value_parser = lease)]
     pub lease: Duration,
+
+    /// TLS.
+    #[command(flatten)]
+    pub tls: TlsFlags,
+
+    /// A file with a token that nodes and clients must name: one word of at least 16 characters.
+    ///
+    /// Without it, every host that reaches the registry can register and remove nodes.
+    #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
+    pub registry_token: Option<PathBuf>,
 
     /// A TOML file with any of these flags.
     #[arg(long, value_name = "FILE", env = "MUSTER_CONFIG")]

@@ -10,7 +10,8 @@ use std::time::Duration;
 use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_client::api::quantity::Span;
-use muster_listener::{Limits, Outgoing};
+use muster_client::tls::{self, FileError, Renewing};
+use muster_listener::{Limits, Outgoing, Site};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
@@ -48,6 +49,9 @@ pub enum StartError {
     /// The data directory.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A certificate, a key or the token.
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The address is in use, or this host does not have it.
     #[error("cannot listen on {at}: {source}; stop what listens there, or choose another --http")]
     Listen {
@@ -112,6 +116,9 @@ pub struct Serving {
 impl Serving {
     /// Opens the data directory and the port, and answers from now on. Must run in a tokio runtime.
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
+        let token =
+            flags.registry_token.clone().map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
+        let site = Site { tls: flags.tls.load()?, token: token.transpose()?.map(Arc::new), ..Site::default() };
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
         let listener = listen(flags.http, &flags.data_dir)?;
         let address = listener.local_addr().map_err(system("the address listened on"))?;
@@ -120,8 +127,7 @@ impl Serving {
         let routes = move |routes: &mut ServiceConfig| {
             http::configure(routes.app_data(data.clone()).app_data(outgoing.clone()));
         };
-        let server =
-            muster_listener::serve(listener, LIMITS, &[], Vec::new(), routes).map_err(system("the HTTP server"))?;
+        let server = muster_listener::serve(listener, LIMITS, site, routes).map_err(system("the HTTP server"))?;
         // Without calls, a node is forgotten at most a quarter of a lease too late.
         Ok(Self { address, registry, server, tick: (flags.lease / 4).min(Duration::from_secs(1)) })
     }

@@ -9,8 +9,8 @@ use muster_e2e::torture::coordination::{ACCOUNTS, Ask, Change, Coordination, Doo
 use muster_e2e::torture::operation::Micros;
 use muster_node::kv::service::Keyspace;
 use muster_node::kv::{
-    Compare, Field, Freshness, Keys, Lifetime, LockLease, Page, PageQuery, Put, ReadError, Rejection, Step, StepResult,
-    Txn, WriteError,
+    Compare, Field, Freshness, Keys, Lifetime, LockLease, LockName, Page, PageQuery, Put, ReadError, Rejection, Step,
+    StepResult, Txn, WriteError,
 };
 use muster_world::disk;
 use tokio::sync::mpsc;
@@ -101,13 +101,21 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
         }
         Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
         Ask::Lock => match keyspace
-            .lock(&LOCK.into(), (LockLease::New(TTL), Bytes::new()), WAIT, std::future::pending(), TIMEOUT)
+            .lock(
+                &LockName::new(&LOCK.into()),
+                (LockLease::New(TTL), Bytes::new()),
+                WAIT,
+                std::future::pending(),
+                TIMEOUT,
+            )
             .await?
         {
             Some(holder) => Reply::Locked(holder.token, holder.lease),
             None => Reply::Failed("the lock is taken".to_owned()),
         },
-        Ask::Unlock(token) => keyspace.unlock(&LOCK.into(), token, TIMEOUT).await?.map_or(Reply::Gone, |_| Reply::Done),
+        Ask::Unlock(token) => {
+            keyspace.unlock(&LockName::new(&LOCK.into()), token, TIMEOUT).await?.map_or(Reply::Gone, |_| Reply::Done)
+        }
     })
 }
 

@@ -95,6 +95,13 @@ pub struct Leader {
     pub term: u64,
 }
 
+/// Body of `POST /cluster/revision`, and its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// The store is to be, or is now, at least at this revision.
+    pub revision: u64,
+}
+
 /// Body of `POST /cluster/leader/transfer`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {

@@ -48,7 +48,9 @@ pub enum ErrorCode {
     BadRequest,
     /// 400: the ring keyspace cannot do this; the log keyspace can.
     UseKv,
-    /// 403: the request comes from a web page of another site, or the host name is not the server's.
+    /// 401: the password, the token or the client certificate is missing or wrong.
+    Unauthenticated,
+    /// 403: the user lacks the permission, the request comes from a page of another site, or the host name is wrong.
     Forbidden,
     /// 404: there is no such key, lease, member or path.
     NotFound,
@@ -94,6 +96,7 @@ impl ErrorCode {
     pub fn status(self) -> u16 {
         match self {
             Self::BadRequest | Self::UseKv => 400,
+            Self::Unauthenticated => 401,
             Self::Forbidden => 403,
             Self::NotFound => 404,
             Self::MethodNotAllowed => 405,

@@ -11,6 +11,9 @@ use super::kv::Value;
 /// The longest key, in bytes.
 pub const MAX_KEY: usize = 1024;
 
+/// The longest key that etcd's API can write. Muster's own API shows such keys in listings and watches.
+pub const MAX_STORED_KEY: usize = 16 << 10;
+
 /// Everything except RFC 3986's unreserved characters is escaped, also `/`, so that proxies do not normalise the path.
 pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 

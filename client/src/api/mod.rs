@@ -15,6 +15,7 @@ pub mod registry;
 pub mod ring;
 pub mod session;
 pub mod txn;
+pub mod users;
 pub mod watch;
 
 pub use error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};

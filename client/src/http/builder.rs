@@ -1,11 +1,11 @@
 //! Building a [`Client`].
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::client::{Client, FOR_EVER, Settings};
+use super::credentials::Credentials;
 use super::error::Error;
-use super::routes::Endpoint;
+use super::transport::Transport;
 
 /// 10 s for a call with all its attempts. This covers two elections of half a second each, and a slow disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,6 +28,7 @@ const CLUSTER: &str = "muster";
 pub struct Builder {
     endpoints: Vec<String>,
     registries: Vec<String>,
+    credentials: Credentials,
     settings: Settings,
 }
 
@@ -44,12 +45,13 @@ impl Default for Builder {
             discovery: true,
             read_your_writes: true,
         };
-        Self { endpoints: Vec::new(), registries: Vec::new(), settings }
+        Self { endpoints: Vec::new(), registries: Vec::new(), credentials: Credentials::default(), settings }
     }
 }
 
 impl Builder {
-    /// Adds a node's client port, `http://host:port` or `host:port`. One node is enough, because it names the others.
+    /// Adds a node's client port, `http://host:port`, `https://host:port` or `host:port`. One node is enough, because it
+    /// names the others. Addresses without a scheme get the one that [`Credentials::scheme`] returns.
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
         self.endpoints.push(url.into());
         self
@@ -70,6 +72,12 @@ impl Builder {
     /// Adds several registries at once. The client uses the answer of the first that knows a node.
     pub fn registries<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.registries.extend(urls.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets the user, the client's certificate and the trusted authorities.
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.credentials = credentials;
         self
     }
 
@@ -127,7 +135,9 @@ impl Builder {
 
     /// Checks the settings. Sends nothing.
     pub fn build(self) -> Result<Client, Error> {
-        let checked = |urls: &[String]| urls.iter().map(|url| endpoint(url)).collect::<Result<Vec<_>, _>>();
+        let first = self.endpoints.iter().chain(&self.registries).next().map(String::as_str);
+        let transport = Transport::new(self.settings.connect_timeout, &self.credentials, first)?;
+        let checked = |urls: &[String]| urls.iter().map(|url| transport.endpoint(url)).collect::<Result<Vec<_>, _>>();
         let (endpoints, registries) = (checked(&self.endpoints)?, checked(&self.registries)?);
         if endpoints.is_empty() && registries.is_empty() {
             let nothing = "neither an endpoint nor a registry is given; name a node's client port or a registry";
@@ -136,24 +146,7 @@ impl Builder {
         let cluster = &self.settings.cluster;
         crate::api::registry::check_name(cluster)
             .map_err(|error| Error::Invalid(format!("invalid cluster name `{cluster}`: {error}")))?;
-        Client::new(Settings { registries, ..self.settings }, endpoints)
-    }
-}
-
-/// Parses `host:port` or `http://host:port`.
-pub(super) fn endpoint(url: &str) -> Result<Endpoint, Error> {
-    let whole = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; write http://HOST:PORT"));
-    let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
-    if parsed.scheme() != "http" {
-        return Err(refuse("only http is supported"));
-    }
-    if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
-        return Err(refuse("it must be a host and a port"));
-    }
-    match (parsed.host_str(), parsed.port_or_known_default()) {
-        (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(Arc::from(format!("http://{host}:{port}"))),
-        _ => Err(refuse("it must be a host and a port")),
+        Ok(Client::over(transport, Settings { registries, ..self.settings }, endpoints, Default::default()))
     }
 }
 
@@ -161,13 +154,17 @@ pub(super) fn endpoint(url: &str) -> Result<Endpoint, Error> {
 mod tests {
     use super::*;
 
+    fn endpoint(url: &str) -> Result<std::sync::Arc<str>, Error> {
+        Transport::new(CONNECT_TIMEOUT, &Credentials::default(), None)?.endpoint(url)
+    }
+
     #[test]
     fn an_endpoint_is_a_host_and_a_port() {
         assert_eq!(&*endpoint("127.0.0.1:8050").unwrap(), "http://127.0.0.1:8050");
         assert_eq!(&*endpoint("http://[::1]:8050/").unwrap(), "http://[::1]:8050");
         assert_eq!(&*endpoint("http://node").unwrap(), "http://node:80");
         let wrong =
-            ["", "http://", "https://a:1", "http://a:1/kv", "http://a:1?x", "a b", "http://a:99999", "u@a:1", "a:0"];
+            ["", "http://", "ftp://a:1", "http://a:1/kv", "http://a:1?x", "a b", "http://a:99999", "u@a:1", "a:0"];
         for wrong in wrong {
             assert!(matches!(endpoint(wrong), Err(Error::Invalid(_))), "{wrong}");
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::builder::{Builder, endpoint};
+use super::builder::Builder;
 use super::discovery::Discovery;
 use super::error::{Error, Tried};
 use super::hedge::Budget;
@@ -70,12 +70,7 @@ impl Client {
         Builder::default()
     }
 
-    pub(super) fn new(settings: Settings, endpoints: Vec<Endpoint>) -> Result<Self, Error> {
-        let transport = Transport::new(settings.connect_timeout)?;
-        Ok(Self::over(transport, settings, endpoints, Arc::default()))
-    }
-
-    fn over(transport: Transport, settings: Settings, endpoints: Vec<Endpoint>, seen: Arc<Seen>) -> Self {
+    pub(super) fn over(transport: Transport, settings: Settings, endpoints: Vec<Endpoint>, seen: Arc<Seen>) -> Self {
         let shared = Shared {
             transport,
             settings,
@@ -92,7 +87,7 @@ impl Client {
 
     /// Returns a client that asks only the given node, to inspect that node. Reads and writes need the whole cluster.
     pub fn at(&self, node: impl AsRef<str>) -> Result<Self, Error> {
-        let node = endpoint(node.as_ref())?;
+        let node = self.shared.transport.endpoint(node.as_ref())?;
         let settings = Settings { registries: Vec::new(), discovery: false, ..self.shared.settings.clone() };
         Ok(Self::over(self.shared.transport.clone(), settings, vec![node], self.shared.seen.clone()))
     }

@@ -9,7 +9,7 @@ use super::error::Error;
 use super::routes::Aim;
 use super::target::Target;
 use super::transport::Request;
-use crate::api::cluster::{Config, ConfigValue, Leader, Members, State, Status, Transfer};
+use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, Transfer};
 use crate::api::health::Health;
 
 impl Client {
@@ -56,6 +56,11 @@ impl Client {
     /// writes wait for a few milliseconds; none fails.
     pub async fn transfer_leader(&self, to: Option<Uuid>) -> Result<(), Error> {
         self.change("/cluster/leader/transfer".to_owned(), &Transfer { to }).await
+    }
+
+    /// Raises the revision of the store to at least `revision`. That drops the history, and ends all watches.
+    pub async fn raise_revision(&self, revision: u64) -> Result<(), Error> {
+        self.change("/cluster/revision".to_owned(), &Revision { revision }).await
     }
 
     /// Removes a running member for good. Its data stays on its disk, but the node cannot rejoin with it.

@@ -11,7 +11,6 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use super::builder::endpoint;
 use super::client::Client;
 use super::error::{Error, Tried};
 use super::registry::Registry;
@@ -81,7 +80,10 @@ impl Client {
                 Ok(mut nodes) => {
                     // The client asks them in this order, and a node without a cluster has no data.
                     nodes.sort_by_key(|node| node.cluster_id.is_none());
-                    let listed: Vec<_> = nodes.iter().filter_map(reachable).collect();
+                    let listed: Vec<_> = nodes
+                        .iter()
+                        .filter_map(|node| Some((node.id, self.shared.transport.endpoint(&reachable(node)?).ok()?)))
+                        .collect();
                     if !listed.is_empty() {
                         // The registry may be cut off from some nodes, so only the nodes' own lists make it forget any.
                         self.routes().take_over(&listed, None, !self.shared.settings.discovery);
@@ -141,7 +143,7 @@ impl Client {
             .members
             .iter()
             .filter(|member| is_up(member.state) && !unspecified(&member.http))
-            .filter_map(|member| Some((member.id, endpoint(&member.http).ok()?)))
+            .filter_map(|member| Some((member.id, self.shared.transport.endpoint(&member.http).ok()?)))
             .collect();
         // A node that is cut off takes healthy nodes for dead, and one that has just started knows none yet.
         let complete = members.leader.is_some_and(|leader| listed.iter().any(|(id, _)| *id == leader));
@@ -164,14 +166,13 @@ impl Client {
 
 /// The address of a registered node. If it listens on any address (`0.0.0.0`), the registry knows from where it
 /// registered.
-fn reachable(node: &Node) -> Option<(Uuid, Endpoint)> {
-    let address = match node.http.rsplit_once(':') {
+fn reachable(node: &Node) -> Option<String> {
+    Some(match node.http.rsplit_once(':') {
         Some((_, port)) if unspecified(&node.http) => {
             std::net::SocketAddr::new(node.observed_ip, port.parse().ok()?).to_string()
         }
         _ => node.http.clone(),
-    };
-    Some((node.id, endpoint(&address).ok()?))
+    })
 }
 
 fn unspecified(address: &str) -> bool {
@@ -196,11 +197,10 @@ mod tests {
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };
-        let address = |http| reachable(&node(http)).map(|(_, endpoint)| endpoint.to_string());
+        let address = |http| reachable(&node(http)).map(|address| format!("http://{address}"));
         assert_eq!(address("0.0.0.0:8050").unwrap(), "http://10.0.0.7:8050");
         assert_eq!(address("[::]:8050").unwrap(), "http://10.0.0.7:8050");
         assert_eq!(address("db1:8050").unwrap(), "http://db1:8050");
-        assert_eq!(address("no sense"), None);
     }
 
     #[tokio::test]
@@ -244,7 +244,7 @@ mod tests {
         let client = Client::builder().endpoint(&node.address).build().unwrap();
         let mut known = Vec::new();
         for _ in 0..looks {
-            client.look_at_members(&endpoint(&node.address).unwrap()).await;
+            client.look_at_members(&client.shared.transport.endpoint(&node.address).unwrap()).await;
             known.push(client.endpoints().len());
         }
         known

@@ -53,15 +53,19 @@
 //! **Beyond single keys.** See [`Client::txn`], [`Client::watch`], [`Client::lease`], [`Client::lock`] and
 //! [`Client::election`].
 //!
+//! **Users and TLS.** [`Builder::credentials`] takes a password or a token, certificates, and the token of registries.
+//!
 //! **The ring.** All of this is about the log keyspace, `/kv`. [`Client::ring`] returns the other one, `/d`, which is for
 //! many independent keys.
 //!
 //! To read the code, start with the loop in `client.rs`. `routes.rs` chooses the node and `retry.rs` decides about
 //! retries, both without a network. No type of `reqwest` is in a public signature.
 
+mod backup;
 mod builder;
 mod client;
 mod cluster;
+mod credentials;
 mod discovery;
 mod error;
 mod hedge;
@@ -83,11 +87,14 @@ mod session;
 mod stand_in;
 mod target;
 mod transport;
+mod users;
 mod watch;
 mod write;
 
+pub use backup::BackupError;
 pub use builder::Builder;
 pub use client::Client;
+pub use credentials::{Credentials, Login};
 pub use error::{Error, Retry, Tried};
 pub use lease::Lease;
 pub use list::List;

@@ -8,7 +8,7 @@ use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::builder::endpoint;
+use super::credentials::Credentials;
 use super::error::Error;
 use super::routes::Endpoint;
 use super::target::Target;
@@ -43,7 +43,13 @@ impl Registry {
 
     /// Returns a client for the registry at `http://host:port`. Sends nothing.
     pub fn new(url: &str) -> Result<Self, Error> {
-        Ok(Self { endpoint: endpoint(url)?, transport: Transport::new(Self::TIMEOUT)?, timeout: Self::TIMEOUT })
+        Self::with_credentials(url, &Credentials::default())
+    }
+
+    /// The same for a registry that needs TLS or a token.
+    pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
+        let transport = Transport::new(Self::TIMEOUT, credentials, Some(url))?;
+        Ok(Self::over(transport.endpoint(url)?, transport))
     }
 
     /// Uses the connections of a [`Client`](super::Client).
@@ -138,7 +144,7 @@ impl Registry {
 
     async fn send(&self, request: &Request) -> Result<Answer, Error> {
         let limits = Limits { begin: self.timeout, end: self.timeout };
-        let sent = self.transport.send(&self.endpoint, request, limits).await;
+        let sent = self.transport.to_registry().send(&self.endpoint, request, limits).await;
         sent.map_err(|lost| lost.into_error(&self.endpoint, request.writes))
     }
 }

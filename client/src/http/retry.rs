@@ -37,6 +37,7 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
         Error::Refused { code, .. } => match code {
             ErrorCode::BadRequest
             | ErrorCode::UseKv
+            | ErrorCode::Unauthenticated
             | ErrorCode::Forbidden
             | ErrorCode::NotFound
             | ErrorCode::MethodNotAllowed

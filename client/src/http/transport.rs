@@ -1,18 +1,22 @@
 //! Sends one request to one endpoint, without retries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
+use super::credentials::{Credentials, Login};
 use super::error::{Error, Tried};
 use super::outgoing::Departure;
+use super::routes::Endpoint;
 use super::target::add_query;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
+use crate::tls::{self, FileError, Renewing};
 
 /// The longest `timeout` that a node accepts.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
@@ -24,6 +28,11 @@ const MAX_ANSWER: usize = 64 << 20;
 #[derive(Debug, Clone)]
 pub(super) struct Transport {
     http: reqwest::Client,
+    /// The scheme of addresses that have none.
+    scheme: &'static str,
+    /// The header `Authorization`.
+    authorization: Option<HeaderValue>,
+    registry_token: Option<Arc<Renewing<String>>>,
 }
 
 /// A request, without the address of a node.
@@ -131,14 +140,51 @@ impl Lost {
 }
 
 impl Transport {
-    pub(super) fn new(connect_timeout: Duration) -> Result<Self, Error> {
+    /// `first` is the first address that the caller has given.
+    pub(super) fn new(
+        connect_timeout: Duration,
+        credentials: &Credentials,
+        first: Option<&str>,
+    ) -> Result<Self, Error> {
+        let invalid = |FileError(why)| Error::Invalid(why);
         // A proxy for the web cannot reach the nodes, and would answer in place of a dead one.
         let http = reqwest::Client::builder()
             .connect_timeout(connect_timeout)
             .no_proxy()
+            .tls_backend_preconfigured(credentials.tls().map_err(invalid)?)
             .build()
             .map_err(|error| Error::Invalid(format!("the HTTP client cannot be created: {error}")))?;
-        Ok(Self { http })
+        let token = credentials.registry_token.clone();
+        let token = token.map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
+        Ok(Self {
+            http,
+            scheme: credentials.scheme(first),
+            authorization: credentials.login.as_ref().map(Login::header).transpose()?,
+            registry_token: token.transpose().map_err(invalid)?.map(Arc::new),
+        })
+    }
+
+    /// The same connections, with the registries' token in place of the user.
+    pub(super) fn to_registry(&self) -> Self {
+        let token = self.registry_token.as_ref().map(|token| Login::Token(token.current().to_string()));
+        Self { authorization: token.and_then(|token| token.header().ok()), ..self.clone() }
+    }
+
+    /// Parses `host:port`, with or without a scheme.
+    pub(super) fn endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+        let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
+        let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; write http://HOST:PORT"));
+        let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
+        let scheme @ ("http" | "https") = parsed.scheme() else {
+            return Err(refuse("only http and https are supported"));
+        };
+        if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
+            return Err(refuse("it must be a host and a port"));
+        }
+        match (parsed.host_str(), parsed.port_or_known_default()) {
+            (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(format!("{scheme}://{host}:{port}").into()),
+            _ => Err(refuse("it must be a host and a port")),
+        }
     }
 
     /// Sends `request` to `endpoint` (`http://host:port`) and reads the answer to its end. The answer must begin within
@@ -154,6 +200,9 @@ impl Transport {
             add_query(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
         let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
+        if let Some(authorization) = &self.authorization {
+            call = call.header(AUTHORIZATION, authorization);
+        }
         let (departure, body_to_send) = Departure::of(request.body.clone());
         if request.method != Method::GET {
             call = call.body(body_to_send);

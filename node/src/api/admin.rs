@@ -2,29 +2,34 @@
 //! that replication knows, and passes changes to the leader.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::{Stream, stream};
 use muster_client::api::cluster::{
     Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status,
 };
 use muster_client::api::health::Check;
 use muster_client::api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
-use muster_cluster::swim;
+use muster_cluster::{swim, world};
 use muster_ring::plan::{self, Needed};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::kv::WriteError;
+use crate::backup;
 use crate::kv::service::Keyspace;
+use crate::kv::{ReadError, WriteError};
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
 use crate::metrics::{Kind, Text};
 use crate::raft::membership::settings;
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
 use crate::ring::Ring;
+use crate::storage::state::Reader;
 use crate::storage::{DiskSpace, Storage, StorageStatus};
 
 /// How long an answer waits until this node has applied a new setting. That takes one or two heartbeats.
@@ -45,6 +50,8 @@ pub(crate) struct Admin {
     pub(crate) registries: Option<watch::Receiver<Picture>>,
     /// The reason why this node has no cluster yet, for people.
     pub(crate) waits_for: watch::Receiver<Option<String>>,
+    /// The backups that may begin. Each keeps the tables and the memory of its moment.
+    pub(crate) backups: Arc<Semaphore>,
 }
 
 /// Why a request failed. Unless a variant says otherwise, nothing was changed.
@@ -310,6 +317,32 @@ impl Admin {
         Ok(self.config())
     }
 
+    /// Begins a backup that includes every earlier write. Returns its revision and its bytes.
+    pub(crate) async fn backup(
+        &self,
+        timeout: Duration,
+    ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
+        let turn = self.backups.clone().try_acquire_owned();
+        let turn =
+            turn.map_err(|_| ReadError::NotReady("this node is making two backups already; retry later".to_owned()))?;
+        let deadline = Instant::now() + timeout;
+        self.keyspace.wait_for_history(deadline).await?;
+        self.keyspace.linearize(deadline).await?;
+        let (state, cluster) = (self.storage.state().clone(), self.view.cluster_id());
+        // One piece waits, so the thread reads the disk as fast as the client reads.
+        let ((begin, begun), (pieces, mut written)) = (oneshot::channel(), mpsc::channel(1));
+        world::spawn_blocking(move || {
+            let (reader, _turn) = (state.reader(), turn);
+            let _: Result<_, _> = begin.send(reader.as_ref().map(Reader::revision).map_err(Clone::clone));
+            let send = |piece| pieces.blocking_send(Ok(piece)).map_or(Break(()), Continue);
+            if let Err(error) = reader.and_then(|reader| backup::write(&reader, cluster, send)) {
+                let _: Result<_, _> = pieces.blocking_send(Err(error));
+            }
+        });
+        let revision = begun.await.map_err(|_| ReadError::Storage("a backup has panicked".to_owned()))??;
+        Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
+    }
+
     /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.
     pub(crate) async fn transfer(&self, to: Option<Uuid>, timeout: Duration) -> Result<Leader, AdminError> {
         let deadline = Instant::now() + timeout;
@@ -455,6 +488,8 @@ impl Admin {
         let leads = figures.role == Some(EngineRole::Leader);
         into.gauge("muster_raft_term", "The term.", figures.term);
         into.gauge("muster_raft_leader", "Whether this node leads.", u8::from(leads));
+        let has_leader = u8::from(self.view.leader().is_some());
+        into.gauge("muster_has_leader", "Whether this node hears a leader, or leads a majority.", has_leader);
         into.gauge("muster_raft_last_log_index", "Last entry in the log.", figures.last_log_index);
         into.gauge("muster_raft_committed_index", "Last committed entry.", figures.committed_index);
         into.gauge("muster_raft_applied_index", "Last entry applied here.", figures.applied_index);

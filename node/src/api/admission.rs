@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const MAX_IN_FLIGHT: usize = 4_096;
 /// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
 const MAX_WAITING: usize = 4_096;
+/// 65,536 open calls of gRPC, including watches. A connection may have any number, so connections do not bound them.
+const MAX_CALLS: usize = 1 << 16;
 /// 64 MiB of bodies that are being received or are not written yet. Four of the largest kind always fit.
 const BODY_BUDGET: usize = 64 << 20;
 
@@ -24,6 +26,7 @@ pub(crate) struct Overloaded;
 pub(crate) struct Admission {
     in_flight: AtomicUsize,
     waiting: AtomicUsize,
+    calls: AtomicUsize,
     body_bytes: AtomicUsize,
     body_budget: usize,
 }
@@ -47,12 +50,17 @@ impl Admission {
     pub(crate) fn new(max_value_size: usize) -> Self {
         let count = || AtomicUsize::new(0);
         let body_budget = BODY_BUDGET.max(max_value_size.saturating_mul(4));
-        Self { in_flight: count(), waiting: count(), body_bytes: count(), body_budget }
+        Self { in_flight: count(), waiting: count(), calls: count(), body_bytes: count(), body_budget }
     }
 
     /// Admits a request. Health checks and metrics are `always` admitted.
     pub(crate) fn request(&self, always: bool) -> Result<Share<'_>, Overloaded> {
         take(&self.in_flight, 1, if always { usize::MAX } else { MAX_IN_FLIGHT })
+    }
+
+    /// Admits a call of gRPC, from its head to the end of its responses.
+    pub(crate) fn call(&self) -> Result<Share<'_>, Overloaded> {
+        take(&self.calls, 1, MAX_CALLS)
     }
 
     /// Admits a body of up to `bytes` bytes if they would fit now. [`Share::grow`] counts them as they arrive.
@@ -91,7 +99,8 @@ impl Admission {
     }
 }
 
-fn take(count: &AtomicUsize, amount: usize, limit: usize) -> Result<Share<'_>, Overloaded> {
+/// Adds `amount` to a count, unless that exceeds `limit`.
+pub(super) fn take(count: &AtomicUsize, amount: usize, limit: usize) -> Result<Share<'_>, Overloaded> {
     let mut share = Share { count, amount: 0, limit };
     share.grow(amount)?;
     Ok(share)

@@ -1,5 +1,12 @@
-//! The services for clients, and one adapter for each protocol.
+//! The client port. [`http`] serves Muster's API, and [`etcd`] that of etcd. The other modules are for both.
 
+mod activity;
 pub(crate) mod admin;
-pub(crate) mod admission;
+mod admission;
+pub(crate) mod etcd;
+mod gate;
 pub(crate) mod http;
+mod login;
+mod state;
+
+pub(crate) use state::AppState;

@@ -4,16 +4,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use actix_web::http::header::HeaderValue;
 use muster_listener::Outgoing;
-use uuid::Uuid;
 
 use super::activity::Recorder;
-use super::answer;
-use super::metrics::Metrics;
-use crate::api::admin::Admin;
-use crate::api::admission::Admission;
+use super::admin::Admin;
+use super::admission::Admission;
+use super::etcd::Etcd;
+use super::gate::Gate;
+use super::http::Metrics;
+use crate::flags::Flags;
 use crate::kv::service::Keyspace;
+use crate::parts::Parts;
 use crate::ring::Ring;
 
 /// 256 MiB of long responses that clients have not read yet: fifty of the longest pages, or sixteen of the longest
@@ -27,8 +28,8 @@ pub(crate) struct AppState {
     pub(super) ring: Arc<Ring>,
     pub(super) admin: Arc<Admin>,
     pub(super) max_value_size: usize,
-    /// The value of `Muster-Node`.
-    pub(super) node: HeaderValue,
+    pub(super) gate: Gate,
+    pub(super) etcd: Etcd,
     pub(super) admission: Admission,
     pub(super) outgoing: Outgoing,
     /// Watches have a budget of their own, because their clients may leave events unread for minutes.
@@ -42,19 +43,21 @@ pub(crate) struct AppState {
 }
 
 impl AppState {
-    pub(crate) fn new(
-        id: Uuid,
-        keyspace: Arc<Keyspace>,
-        ring: Arc<Ring>,
-        admin: Arc<Admin>,
-        max_value_size: usize,
-    ) -> Self {
+    /// The longest transaction, or request of etcd's API: one of the largest values, and 512 KiB more. By default that is
+    /// etcd's limit.
+    pub(super) fn max_request_size(&self) -> usize {
+        self.max_value_size + (512 << 10)
+    }
+
+    pub(crate) fn new(parts: &Parts, flags: &Flags) -> Self {
+        let max_value_size = usize::try_from(flags.max_value_size.0).unwrap_or(usize::MAX);
         Self {
-            keyspace,
-            ring,
-            admin,
+            keyspace: parts.keyspace.clone(),
+            ring: parts.ring.ring.clone(),
+            admin: parts.admin.clone(),
             max_value_size,
-            node: answer::id(id),
+            gate: Gate::new(parts.keyspace.clone()),
+            etcd: Etcd::new(flags.tls.tls_cert.is_some()),
             admission: Admission::new(max_value_size),
             outgoing: Outgoing::new(RESPONSE_BUDGET),
             events: Outgoing::new(RESPONSE_BUDGET),

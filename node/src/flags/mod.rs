@@ -13,6 +13,8 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
 use muster_client::api::quantity::{Size, Span};
 use muster_client::flags::count;
+use muster_client::http::Credentials;
+use muster_listener::TlsFlags;
 
 use crate::raft::membership::settings;
 use crate::recovery::Recover;
@@ -69,6 +71,19 @@ pub struct Flags {
     /// rewrites the file when `muster keys` changes the keys. See docs/security.md.
     #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
     pub keys_file: Option<PathBuf>,
+
+    /// TLS for clients.
+    #[command(flatten)]
+    pub tls: TlsFlags,
+
+    /// A file with the token that the registries ask for. None by default.
+    #[arg(long, env = "MUSTER_REGISTRY_TOKEN", value_name = "FILE")]
+    pub registry_token: Option<PathBuf>,
+
+    /// The authorities that may sign the certificates of registries, in PEM. By default those of the system. If a
+    /// registry asks for a client certificate, the node shows that of --tls-cert.
+    #[arg(long, env = "MUSTER_REGISTRY_CA", value_name = "FILE")]
+    pub registry_ca: Option<PathBuf>,
 
     /// The directory for the data, the node's identity and the known members. Each node needs its own. By default in
     /// the current directory, which needs no special rights.
@@ -157,6 +172,14 @@ pub enum Command {
     /// you can compare the remaining ones, and what would be lost. With --confirm, the node becomes the only voter of a
     /// new cluster with the data of this disk. Other old disks cannot take part in it. Read docs/recovery.md.
     Recover(Recover),
+    /// Makes the data directory of a new cluster's first node from a backup, or from a snapshot file of etcd
+    ///
+    /// The directory must be empty. Start this node on it, and the other nodes with empty directories. Read
+    /// docs/backup.md.
+    Restore {
+        /// The file from `muster backup` or `etcdctl snapshot save`
+        file: PathBuf,
+    },
 }
 
 /// Parses the flags of this process. Exits with status 2 if they are invalid.
@@ -189,6 +212,12 @@ impl Flags {
     /// The host names by which clients reach this node.
     pub fn names(&self) -> Vec<String> {
         [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()
+    }
+
+    /// The credentials for the registries.
+    pub fn credentials(&self) -> Credentials {
+        let identity = self.tls.tls_cert.clone().zip(self.tls.tls_key.clone());
+        Credentials { ca: self.registry_ca.clone(), identity, login: None, registry_token: self.registry_token.clone() }
     }
 
     /// Why flags cannot work together, if they cannot.

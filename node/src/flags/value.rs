@@ -41,10 +41,7 @@ pub(super) fn host_port(text: &str) -> Result<String, String> {
 
 /// The URL of a registry, without a final slash.
 pub(super) fn url(text: &str) -> Result<String, String> {
-    if text.starts_with("https://") {
-        return Err("registries use http only; write http://host:port".to_owned());
-    }
-    match text.strip_prefix("http://").map(|rest| rest.trim_end_matches('/')) {
+    match text.strip_prefix("http://").or(text.strip_prefix("https://")).map(|rest| rest.trim_end_matches('/')) {
         Some(host) if !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']) => {
             Ok(text.trim_end_matches('/').to_owned())
         }

@@ -23,10 +23,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::api::http;
+use crate::api::{etcd, http};
 use crate::members::identity::Identity;
 use crate::members::set_aside;
-use crate::{raft, recovery, storage};
+use crate::{backup, raft, recovery, storage};
 
 type Samples = fn() -> Vec<Vec<u8>>;
 
@@ -46,6 +46,10 @@ const TARGETS: &[(runner::Target, Samples)] = &[
     (("engine", |bytes| storage::fuzz::engine(&folder("engine"), bytes)), storage::fuzz::engine_samples),
     (("request", request), request_samples),
     (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
+    (("etcd_request", etcd::fuzz::request), etcd::fuzz::request_samples),
+    (("proof", etcd::fuzz::proof), etcd::fuzz::proof_samples),
+    (("backup", backup::fuzz::backup), backup::fuzz::backup_samples),
+    (("etcd_snapshot", backup::fuzz::etcd_snapshot), backup::fuzz::etcd_snapshot_samples),
 ];
 
 /// The folder of a target.

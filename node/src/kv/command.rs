@@ -13,6 +13,7 @@ use bytes::Bytes;
 use muster_ring::LayoutChange;
 use serde::{Deserialize, Serialize};
 
+use super::users::UserChange;
 use super::{Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
 
 /// One command as it stands in the replicated log.
@@ -69,6 +70,8 @@ pub enum ClusterOperation {
     },
     /// Tells all replicas of the renewal of a long lease.
     Renew(LeaseId),
+    /// Makes all of these changes to users and roles, or none. Releases up to 3.1 stop at this command.
+    ChangeUsers(Vec<UserChange>),
 }
 
 impl From<Operation> for Write {
@@ -113,6 +116,7 @@ enum Encoded {
     Compact(u64),
     Expire { term: u64, seen: u64, leases: Vec<LeaseId> },
     Renew(LeaseId),
+    ChangeUsers(Vec<UserChange>),
 }
 
 impl From<Encoded> for Command {
@@ -133,6 +137,7 @@ impl From<Encoded> for Command {
             Encoded::ChangeLayout { change } => Self::Cluster(ClusterOperation::ChangeLayout { change }),
             Encoded::BeginHistory => Self::Cluster(ClusterOperation::BeginHistory),
             Encoded::Expire { term, seen, leases } => Self::Cluster(ClusterOperation::Expire { term, seen, leases }),
+            Encoded::ChangeUsers(changes) => Self::Cluster(ClusterOperation::ChangeUsers(changes)),
             Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
         }
     }
@@ -158,6 +163,7 @@ impl From<Command> for Encoded {
             Command::Cluster(ClusterOperation::ChangeLayout { change }) => Self::ChangeLayout { change },
             Command::Cluster(ClusterOperation::BeginHistory) => Self::BeginHistory,
             Command::Cluster(ClusterOperation::Expire { term, seen, leases }) => Self::Expire { term, seen, leases },
+            Command::Cluster(ClusterOperation::ChangeUsers(changes)) => Self::ChangeUsers(changes),
             Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),
         }
     }

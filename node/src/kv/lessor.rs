@@ -100,6 +100,11 @@ impl Lessor {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
+    /// The leases, the earliest deadline first.
+    pub fn ids(&self) -> Vec<LeaseId> {
+        self.by_deadline.iter().map(|(_, id)| *id).collect()
+    }
+
     /// The number of leases.
     pub fn count(&self) -> usize {
         self.timers.len()

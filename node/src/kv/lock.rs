@@ -25,8 +25,6 @@ use super::{
     WriteError,
 };
 
-const LINEARIZABLE: Freshness = Freshness { linearizable: true, max_staleness: None, min_revision: None };
-
 /// A client that holds a lock or waits for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
@@ -49,12 +47,38 @@ pub enum LockLease {
     Given(LeaseId),
 }
 
+/// The place of a lock among the keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LockName {
+    /// The prefix of its keys.
+    pub prefix: Bytes,
+    /// The id of a lease is padded to so many digits.
+    digits: usize,
+}
+
+impl LockName {
+    /// A lock of Muster's API.
+    pub fn new(name: &Key) -> Self {
+        Self { prefix: lock_prefix(name).into(), digits: 16 }
+    }
+
+    /// A lock or an election of etcd's API. It has the keys that etcd's Go client makes for it.
+    pub fn of_etcd(name: &[u8]) -> Self {
+        Self { prefix: [name, b"/"].concat().into(), digits: 1 }
+    }
+
+    /// The key of a client.
+    pub fn key(&self, lease: LeaseId) -> Bytes {
+        [&self.prefix, format!("{:01$x}", lease.0, self.digits).as_bytes()].concat().into()
+    }
+}
+
 impl Keyspace {
     /// Waits for a lock until `wait` has passed or `left` completes. `None`: another client still holds it. Each step may
     /// take `timeout`.
     pub async fn lock(
         self: &Arc<Self>,
-        name: &Key,
+        name: &LockName,
         (lease, value): (LockLease, Bytes),
         wait: Duration,
         left: impl Future<Output = ()>,
@@ -93,13 +117,13 @@ impl Keyspace {
 
     async fn queue_up(
         &self,
-        name: &Key,
+        name: &LockName,
         (lease, value): (LeaseId, Bytes),
         until: Instant,
         left: impl Future<Output = ()>,
         timeout: Duration,
     ) -> Result<Option<Holder>, WriteError> {
-        let key = Bytes::from(format!("{}{lease}", lock_prefix(name)));
+        let key = name.key(lease);
         let absent = Compare { keys: Keys::One(key.clone()), relation: Relation::Equal, field: Field::Create(0) };
         let put = Step::Put(Put { lifetime: Lifetime::Lease(lease), ..Put::new(key.clone(), value) });
         self.txn(Arc::new(Txn { compares: vec![absent], then: vec![put], otherwise: Vec::new() }), None, timeout)
@@ -125,12 +149,12 @@ impl Keyspace {
     }
 
     /// The holder of a lock, if it has one.
-    pub async fn holder(&self, name: &Key, timeout: Duration) -> Result<Option<Holder>, ReadError> {
+    pub async fn holder(&self, name: &LockName, timeout: Duration) -> Result<Option<Holder>, ReadError> {
         Ok(self.queue(name, timeout).await?.0.into_iter().next())
     }
 
     /// Releases a lock, and returns the revision of that. `None`: no client has this token any more.
-    pub async fn unlock(&self, name: &Key, token: u64, timeout: Duration) -> Result<Option<u64>, WriteError> {
+    pub async fn unlock(&self, name: &LockName, token: u64, timeout: Duration) -> Result<Option<u64>, WriteError> {
         let (queue, _) = self.queue(name, timeout).await?;
         let Some(Holder { key, .. }) = queue.into_iter().find(|holder| holder.token == token) else { return Ok(None) };
         let keys = Keys::One(key);
@@ -141,11 +165,11 @@ impl Keyspace {
     }
 
     /// The clients of a lock in their order, and the revision at which that was so.
-    async fn queue(&self, name: &Key, timeout: Duration) -> Result<(Vec<Holder>, u64), ReadError> {
-        let prefix = Bytes::from(lock_prefix(name));
+    async fn queue(&self, name: &LockName, timeout: Duration) -> Result<(Vec<Holder>, u64), ReadError> {
+        let prefix = &name.prefix;
         let (mut query, mut queue) = (PageQuery::from(Keys::Prefix(prefix.clone())), Vec::new());
         loop {
-            let page = self.list(query.clone(), LINEARIZABLE, timeout).await?.data;
+            let page = self.list(query.clone(), Freshness::LINEARIZABLE, timeout).await?.data;
             (query.start_after, query.revision) = (page.next(), Some(page.revision));
             // The name counts, not the lease: a holder must not lose its lock unawares because it has put its key anew.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {

@@ -17,15 +17,16 @@ pub(crate) mod retention;
 pub mod service;
 pub mod session;
 pub mod txn;
+pub mod users;
 pub mod watch;
 
 pub use command::{ClusterOperation, Command, Write};
 pub use error::{ReadError, WriteError};
 pub use event::{Cursor, Event};
 pub use keys::Keys;
-pub use lock::{Holder, LockLease};
+pub use lock::{Holder, LockLease, LockName};
 pub use memory::Remembered;
 pub use muster_client::api::lease::LeaseId;
 pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
-pub use txn::{Compare, Field, Step, StepResult, Txn, TxnResult};
+pub use txn::{Compare, Field, Ran, Step, StepResult, Txn, TxnResult};

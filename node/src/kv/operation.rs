@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::users::UserError;
 use super::{Keys, LeaseId, Step, Txn};
 
 /// A user's write. It takes one revision if it changes any key, and none otherwise.
@@ -228,6 +229,9 @@ pub enum Rejection {
     /// The lease was made for the TTL of one key.
     #[error("the lease {0} belongs to a key with a TTL; grant a lease for keys that end together")]
     LeaseOfAKey(LeaseId),
+    /// A change to users or roles is not possible.
+    #[error(transparent)]
+    Users(UserError),
 }
 
 /// An applied write to the keys.

@@ -19,8 +19,13 @@ pub struct Freshness {
     pub min_revision: Option<u64>,
 }
 
+impl Freshness {
+    /// The read includes every earlier write.
+    pub const LINEARIZABLE: Self = Self { linearizable: true, max_staleness: None, min_revision: None };
+}
+
 /// A value with its revisions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
     /// The bytes of the value.
     pub value: Bytes,

@@ -19,10 +19,12 @@ use uuid::Uuid;
 use crate::kv::arrivals::Arrivals;
 use crate::kv::disk_reads::DiskReads;
 use crate::kv::memory::REMEMBERED_MS;
+use crate::kv::users::{UserChange, Users};
 use crate::kv::watch::{Watcher, Watches};
 use crate::kv::{
-    ClusterOperation, Command, Freshness, Idempotency, Keys, LeaseId, Operation, Outcome, Page, PageQuery, ReadError,
-    Reading, Rejection, Step, StepResult, Txn, TxnResult, Versioned, Write, WriteError, Written, retention, session,
+    ClusterOperation, Command, Freshness, Idempotency, Keys, LeaseId, Operation, Outcome, Page, PageQuery, Ran,
+    ReadError, Reading, Rejection, Step, StepResult, Txn, TxnResult, Versioned, Write, WriteError, Written, retention,
+    session,
 };
 use crate::raft::{ClusterView, LeaseCall, LeaseTime, Leases, Point, Proposer, ReadIndex, Refusal, Replication};
 use crate::storage::Storage;
@@ -159,17 +161,37 @@ impl Keyspace {
             self.linearize(deadline).await?;
             return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
         }
-        let outcome = self.change(Operation::Txn(txn.clone()), idempotency, deadline).await?;
-        let Outcome::Txn { revision, path, existed } = outcome else { return Err(WriteError::IdempotencyMismatch) };
-        if !txn.steps(&path).iter().any(|step| matches!(step, Step::Read(_))) {
-            return Ok(TxnResult { revision, path, results: existed.into_iter().map(StepResult::Existed).collect() });
+        let ran = self.apply_txn(txn.clone(), idempotency, deadline).await?;
+        if !txn.steps(&ran.path).iter().any(|step| matches!(step, Step::Read(_))) {
+            let results = ran.existed.into_iter().map(StepResult::Existed).collect();
+            return Ok(TxnResult { revision: ran.revision, path: ran.path, results });
         }
-        let read = move |state: &State| {
-            Ok(TxnResult { results: state.reader()?.results(&txn.steps(&path), &existed, revision)?, revision, path })
-        };
+        self.read_results(ran.revision, deadline, move |reader| reader.results(&txn, ran)).await
+    }
+
+    /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.
+    pub async fn apply_txn(
+        &self,
+        txn: Arc<Txn>,
+        idempotency: Option<Idempotency>,
+        deadline: Instant,
+    ) -> Result<Ran, WriteError> {
+        match self.change(Operation::Txn(txn), idempotency, deadline).await? {
+            Outcome::Txn { revision, path, existed } => Ok(Ran { revision, path, existed }),
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// The second half: it reads the results once this node has the transaction's revision.
+    pub async fn read_results<T: Send + 'static>(
+        &self,
+        revision: u64,
+        deadline: Instant,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, WriteError> {
         let results = async {
             self.wait_revision(revision, deadline).await?;
-            self.disk.run(deadline, read).await
+            self.disk.run(deadline, |state| read(&state.reader()?)).await
         };
         results.await.map_err(|error| WriteError::NoResults(revision, error))
     }
@@ -194,7 +216,18 @@ impl Keyspace {
         idempotency: Option<Idempotency>,
         timeout: Duration,
     ) -> Result<LeaseId, WriteError> {
-        let grant = Operation::Grant { id: None, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        self.grant_with_id(None, ttl, idempotency, timeout).await
+    }
+
+    /// The same, with an id that the client may have chosen.
+    pub async fn grant_with_id(
+        &self,
+        id: Option<LeaseId>,
+        ttl: Duration,
+        idempotency: Option<Idempotency>,
+        timeout: Duration,
+    ) -> Result<LeaseId, WriteError> {
+        let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
         match self.change(grant, idempotency, Instant::now() + timeout).await? {
             Outcome::Granted(id) => Ok(id),
             _ => Err(WriteError::IdempotencyMismatch),
@@ -219,6 +252,12 @@ impl Keyspace {
         self.linearize(deadline).await?;
         let keys = move |state: &State| Ok(state.reader()?.leased(id, start_after.as_deref(), limit)?);
         Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
+    }
+
+    /// All leases. The read is linearizable.
+    pub async fn leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
+        self.linearize(Instant::now() + timeout).await?;
+        Ok(self.state.lessor().ids())
     }
 
     async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
@@ -248,6 +287,42 @@ impl Keyspace {
     pub async fn configure(&self, name: &str, value: &str, timeout: Duration) -> Result<(), WriteError> {
         let configure = ClusterOperation::Configure { name: name.to_owned(), value: value.to_owned() };
         self.submit(configure.into(), Instant::now() + timeout).await.map(|_| ())
+    }
+
+    /// Follows the users and roles.
+    pub fn users(&self) -> watch::Receiver<Arc<Users>> {
+        self.state.users()
+    }
+
+    /// Makes all of these changes or none, waiting like [`Self::write`].
+    pub async fn change_users(&self, changes: Vec<UserChange>, timeout: Duration) -> Result<(), WriteError> {
+        let (deadline, old) = (Instant::now() + timeout, self.view.without_users());
+        // Once there are users, all replicas know them.
+        if !old.is_empty() && self.users().borrow().changes == 0 {
+            let old = old.join(", ");
+            return Err(WriteError::NotReady(format!(
+                "users need release 3.2 on all nodes; upgrade, start or remove {old}"
+            )));
+        }
+        if let Outcome::Rejected(rejection) =
+            self.submit(ClusterOperation::ChangeUsers(changes).into(), deadline).await?
+        {
+            return Err(WriteError::Rejected(rejection));
+        }
+        // The client's next request to this node must see the change.
+        let _: Result<_, _> = self.linearize(deadline).await;
+        Ok(())
+    }
+
+    /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
+    pub async fn skip_to(&self, revision: u64, timeout: Duration) -> Result<u64, WriteError> {
+        let deadline = Instant::now() + timeout;
+        self.wait_for_history(deadline).await?;
+        self.linearize(deadline).await?;
+        if let count @ 1.. = revision.saturating_sub(self.revision()) {
+            self.submit(ClusterOperation::SkipRevisions { count }.into(), deadline).await?;
+        }
+        Ok(revision.max(self.revision()))
     }
 
     /// Changes the layout of the ring, waiting like [`Self::write`]. Another change may have come first, and then this one
@@ -384,7 +459,7 @@ impl Keyspace {
     }
 
     /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has.
-    async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
         revision: Option<u64>,
         freshness: Freshness,
@@ -421,7 +496,7 @@ impl Keyspace {
     }
 
     /// Waits until the history has begun, which is the sign that all nodes understand the commands of release 3.1.
-    async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
+    pub async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
         if self.history().is_some() {
             return Ok(());
         }
@@ -457,7 +532,7 @@ impl Keyspace {
 
     /// Refuses a read before this node has received the data once, since every key would seem to be absent. Later the
     /// node answers by itself, however long it was down.
-    fn has_data(&self) -> Result<(), ReadError> {
+    pub fn has_data(&self) -> Result<(), ReadError> {
         if self.had_data || self.reads.has_caught_up() || self.view.leads() {
             return Ok(());
         }
@@ -515,7 +590,7 @@ impl Keyspace {
 
     /// Has a majority confirm the commit index, and waits until this node has applied it. Each retry asks for a new
     /// index.
-    async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
+    pub async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
         let point = self.ask_leader(deadline, || self.reads.confirm()).await?;
         tokio::select! {
             // Usually, the entry is applied already.

@@ -69,6 +69,24 @@ pub enum Step {
     Txn(#[serde(deserialize_with = "nested")] Txn),
 }
 
+/// What a transaction did. The results of its reads follow from that and from the history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ran {
+    /// The revision that it took, or else the one at which it read.
+    pub revision: u64,
+    /// The branches that it took, see [`Txn::choose`].
+    pub path: Vec<bool>,
+    /// For each of [`Txn::steps`], the number of keys that it replaced or deleted.
+    pub existed: Vec<u64>,
+}
+
+impl Ran {
+    /// Whether one of these first steps has changed a key.
+    pub fn changes(&self, steps: &[&Step]) -> bool {
+        steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
+    }
+}
+
 /// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {

@@ -142,6 +142,12 @@ impl Watches {
         }
     }
 
+    fn progress(&self, id: u64) -> u64 {
+        let table = self.table.lock();
+        let next = |slot: &Slot| if slot.is_idle { slot.next.at.max(table.position.at) } else { slot.next.at };
+        table.slots.get(&id).map_or(0, |slot| next(slot).completed())
+    }
+
     fn end(&self) -> Cursor {
         Cursor::at(self.state.progress().borrow().revision + 1)
     }
@@ -271,9 +277,18 @@ impl Watcher {
     /// The revision up to which [`Self::next`] has returned all events. For a watch from a future revision, it is the
     /// one before that.
     pub fn progress(&self) -> u64 {
-        let table = self.watches.table.lock();
-        let next = |slot: &Slot| if slot.is_idle { slot.next.at.max(table.position.at) } else { slot.next.at };
-        table.slots.get(&self.id).map_or(0, |slot| next(slot).completed())
+        self.watches.progress(self.id)
+    }
+
+    /// Its keys.
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// A function that returns [`Self::progress`] while [`Self::next`] waits.
+    pub fn gauge(&self) -> impl Fn() -> u64 + use<> {
+        let (watches, id) = (self.watches.clone(), self.id);
+        move || watches.progress(id)
     }
 }
 

@@ -75,6 +75,7 @@ impl Gossip {
             priority: flags.priority,
             knows_ring: true,
             knows_history: true,
+            knows_users: true,
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };

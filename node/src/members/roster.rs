@@ -35,6 +35,9 @@ pub struct Card {
     /// Whether it can apply the entries that begin and use the history. Releases up to 3.0 cannot.
     #[serde(skip)]
     pub knows_history: bool,
+    /// Whether it knows users and roles. Releases up to 3.1 do not.
+    #[serde(skip)]
+    pub knows_users: bool,
 }
 
 /// The vote of a node without a cluster on the node that founds one.
@@ -58,7 +61,7 @@ impl Card {
         bytes.push(if self.knows_ring { KNOWS_RING } else { 0 });
         let vote = self.founder_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
         bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
-        bytes.extend(postcard::to_stdvec(&(&self.zone, self.knows_history)).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&(&self.zone, self.knows_history, self.knows_users)).unwrap_or_default());
         bytes.into()
     }
 
@@ -87,7 +90,8 @@ impl Card {
             Err(_) => (None, newer.strip_prefix(&NO_VOTE).unwrap_or_default()),
         };
         let (zone, newer) = postcard::take_from_bytes(newer).unwrap_or_default();
-        Some(Self { knows_ring, founder_vote, zone, knows_history: newer.first() == Some(&1), ..card })
+        let [knows_history, knows_users] = [0, 1].map(|at| newer.get(at) == Some(&1));
+        Some(Self { knows_ring, founder_vote, zone, knows_history, knows_users, ..card })
     }
 }
 
@@ -175,6 +179,7 @@ mod tests {
             priority: -3,
             knows_ring: true,
             knows_history: true,
+            knows_users: true,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
@@ -214,6 +219,7 @@ mod tests {
             priority: i32::MIN,
             knows_ring: true,
             knows_history: true,
+            knows_users: true,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };

@@ -60,8 +60,8 @@ pub struct Continuation {
     pub name: String,
     /// The first entry.
     pub at: Position,
-    /// The cluster that is left behind.
-    pub replaced: Uuid,
+    /// The cluster that is left behind, if it was one of Muster.
+    pub replaced: Option<Uuid>,
     /// The note about it, for people. It begins with the time.
     pub note: String,
 }
@@ -146,11 +146,12 @@ pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
     let node = Node { name: how.name.clone() };
     let voters = vec![BTreeSet::from([NodeId(how.node)])];
     let membership = Membership::new(voters, BTreeMap::from([(NodeId(how.node), node)])).map_err(io::Error::other)?;
-    let noted = ClusterOperation::Configure { name: settings::replaced(how.replaced), value: how.note.clone() };
-    let operations = [noted, ClusterOperation::SkipRevisions { count: SKIPPED_REVISIONS }];
-    let writes = operations.map(Write::from);
+    let noted =
+        how.replaced.map(|old| ClusterOperation::Configure { name: settings::replaced(old), value: how.note.clone() });
+    let writes =
+        noted.into_iter().chain([ClusterOperation::SkipRevisions { count: SKIPPED_REVISIONS }]).map(Write::from);
     // A stamp of 0 counts as the one before, because stamps only grow.
-    let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.to_vec()))];
+    let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();
     for (index, payload) in (how.at.index..).zip(&payloads) {
         let payload = postcard::to_stdvec(payload).map_err(invalid)?.into();

@@ -20,7 +20,7 @@ use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules, settings};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::members::roster::{Entry, Roster};
+use crate::members::roster::{Card, Entry, Roster};
 use crate::storage::DiskState;
 
 /// 5 s: several times what gossip takes after a start to hear of every live member.
@@ -315,13 +315,27 @@ impl ClusterView {
         is_full || self.full_disks.majority_is_full()
     }
 
+    /// The term of this node's vote. It never goes back.
+    pub(crate) fn term(&self) -> u64 {
+        self.leadership.borrow().term
+    }
+
     /// The names of the replicas and live members whose release may not know the history.
     pub(crate) fn without_history(&self) -> Vec<String> {
+        self.without(|card| card.knows_history)
+    }
+
+    /// The same for users and roles.
+    pub(crate) fn without_users(&self) -> Vec<String> {
+        self.without(|card| card.knows_users)
+    }
+
+    fn without(&self, knows: fn(&Card) -> bool) -> Vec<String> {
         let roster = self.roster();
         let is_joining = |entry: &Entry| entry.state.is_live() && entry.card.cluster_id.is_none();
         let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
         let all: BTreeSet<Uuid> = self.voters().into_iter().chain(self.learners()).chain(joining).collect();
-        let is_old = |id: &Uuid| *id != self.me && roster.members.get(id).is_none_or(|entry| !entry.card.knows_history);
+        let is_old = |id: &Uuid| *id != self.me && roster.members.get(id).is_none_or(|entry| !knows(&entry.card));
         all.into_iter().filter(is_old).map(|id| self.name(id)).collect()
     }
 

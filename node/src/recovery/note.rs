@@ -76,7 +76,7 @@ impl Note {
             node: self.node,
             name: self.name.clone(),
             at: Position { term: self.term, index: self.index },
-            replaced: self.from,
+            replaced: Some(self.from),
             note: format!("{} {} {}", self.began, self.revision, self.index),
         }
     }

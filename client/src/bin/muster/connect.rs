@@ -1,16 +1,18 @@
 //! The flags that say where the cluster is. Every command takes them.
 
+use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::http::Registry;
+use muster_client::http::{Credentials, Login, Registry};
 use muster_client::{Client, Error};
 
 /// The client port of a node that runs with its defaults on this machine.
-const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:8050";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
 /// A registry that runs with its defaults on this machine.
-const DEFAULT_REGISTRY: &str = "http://127.0.0.1:8080";
+const DEFAULT_REGISTRY: &str = "127.0.0.1:8080";
 /// 10 s, the client library's default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,9 +39,82 @@ pub(crate) struct Connect {
     /// 10s; for `wait`: 30s]
     #[arg(long, global = true, value_name = "DURATION", env = "MUSTER_TIMEOUT")]
     timeout: Option<Span>,
+
+    /// The user. Without a password here or in MUSTER_PASSWORD, the command asks for it
+    #[arg(
+        long = "user",
+        short = 'u',
+        global = true,
+        value_name = "NAME[:PASSWORD]",
+        env = "MUSTER_USER",
+        hide_env_values = true
+    )]
+    as_user: Option<String>,
+
+    /// A token from `muster login`. It is used if there is no --user
+    #[arg(long = "token", global = true, value_name = "TOKEN", env = "MUSTER_TOKEN", hide_env_values = true)]
+    with_token: Option<String>,
+
+    /// The authorities that may sign the servers' certificates, in PEM [default: those of the system]
+    ///
+    /// With --ca or --cert, addresses without a scheme use https.
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CA")]
+    ca: Option<PathBuf>,
+
+    /// A client certificate, in PEM. Without --user, its common name is the user
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CERT")]
+    cert: Option<PathBuf>,
+
+    /// The private key of --cert, in PEM
+    #[arg(long = "key", global = true, value_name = "FILE", env = "MUSTER_KEY")]
+    cert_key: Option<PathBuf>,
+
+    /// A file with the token that the registries ask for
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
+    registry_token: Option<PathBuf>,
+
+    /// The command asks for a password only once.
+    #[arg(skip)]
+    login: OnceLock<Login>,
+}
+
+/// Parses `NAME[:PASSWORD]`. A missing password comes from the environment `variable`, or from the terminal.
+pub(crate) fn login(user: &str, variable: &str) -> Result<Login, Error> {
+    let (name, given) = user
+        .split_once(':')
+        .map_or((user, std::env::var(variable).ok()), |(name, password)| (name, Some(password.to_owned())));
+    let missing =
+        || Error::Invalid(format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}"));
+    let password =
+        given.or_else(|| rpassword::prompt_password(format!("Password of {name}: ")).ok()).ok_or_else(missing)?;
+    Ok(Login::Password(name.to_owned(), password))
+}
+
+/// A certificate with its key.
+pub(crate) fn identity(cert: &Option<PathBuf>, key: &Option<PathBuf>) -> Result<Option<(PathBuf, PathBuf)>, Error> {
+    match cert.is_some() == key.is_some() {
+        true => Ok(cert.clone().zip(key.clone())),
+        false => Err(Error::Invalid("a client certificate and its key need each other; give both".to_owned())),
+    }
 }
 
 impl Connect {
+    /// The credentials without the user.
+    pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
+        let (ca, registry_token) = (self.ca.clone(), self.registry_token.clone());
+        Ok(Credentials { ca, identity: identity(&self.cert, &self.cert_key)?, login: None, registry_token })
+    }
+
+    pub(crate) fn credentials(&self) -> Result<Credentials, Error> {
+        if let (Some(user), None) = (&self.as_user, self.login.get()) {
+            let _ = self.login.set(login(user, "MUSTER_PASSWORD")?);
+        }
+        Ok(Credentials {
+            login: self.login.get().cloned().or(self.with_token.clone().map(Login::Token)),
+            ..self.certificates()?
+        })
+    }
+
     pub(crate) fn client(&self) -> Result<Client, Error> {
         self.client_within(self.timeout())
     }
@@ -48,6 +123,7 @@ impl Connect {
     pub(crate) fn client_within(&self, timeout: Duration) -> Result<Client, Error> {
         let mut builder = Client::builder()
             .cluster(&self.cluster)
+            .credentials(self.credentials()?)
             .timeout(timeout)
             .discovery(!self.no_discovery)
             .endpoints(&self.endpoint)
@@ -79,10 +155,14 @@ impl Connect {
     /// The given registries, or the default.
     pub(crate) fn registries(&self) -> Result<Vec<Registry>, Error> {
         let given = self.given_registries()?;
-        if given.is_empty() { Ok(vec![Registry::new(DEFAULT_REGISTRY)?]) } else { Ok(given) }
+        if given.is_empty() {
+            Ok(vec![Registry::with_credentials(DEFAULT_REGISTRY, &self.certificates()?)?])
+        } else {
+            Ok(given)
+        }
     }
 
     pub(crate) fn given_registries(&self) -> Result<Vec<Registry>, Error> {
-        self.registry_address.iter().map(|url| Registry::new(url)).collect()
+        self.registry_address.iter().map(|url| Registry::with_credentials(url, &self.certificates()?)).collect()
     }
 }

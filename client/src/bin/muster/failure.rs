@@ -91,6 +91,9 @@ impl From<Error> for Failure {
                 "\nNothing was changed. Name a running node with --endpoint, or a registry with --registry-address."
             }
             Status::NoNode => "\nNothing was changed. `muster doctor` says why.",
+            _ if error.code() == Some(ErrorCode::Unauthenticated) => {
+                "\n`muster --help` lists the flags for users and certificates."
+            }
             _ => "",
         };
         Self::new(status, format!("{error}{hint}"))

@@ -2,6 +2,7 @@
 //!
 //! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
 
+mod backup;
 mod bench;
 mod child;
 mod compact;
@@ -13,6 +14,7 @@ mod doctor;
 mod failure;
 mod get;
 mod history;
+mod import;
 mod keys;
 mod leader;
 mod lease;
@@ -26,10 +28,13 @@ mod put;
 mod ready;
 mod registry;
 mod ring;
+mod role;
+mod socket;
 mod status;
 mod survey;
 mod txn;
 mod up;
+mod user;
 mod wait;
 mod watch;
 
@@ -109,6 +114,12 @@ enum Command {
     Remove(leave::Remove),
     Ring(ring::Ring),
     Config(config::Config),
+    Backup(backup::Backup),
+    Restore(backup::Restore),
+    Import(import::Import),
+    User(user::User),
+    Role(role::Role),
+    Login(user::Login),
     Keys(keys::Keys),
     Registry(registry::Registry),
     Wait(wait::Wait),
@@ -165,13 +176,19 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
         Command::Config(config) => config.run(&client()?, output).await,
+        Command::Backup(backup) => backup.run(&client()?, output).await,
+        Command::Restore(restore) => restore.run(),
+        Command::Import(import) => import.run(&connect).await,
+        Command::User(user) => user.run(&client()?, output).await,
+        Command::Role(role) => role.run(&client()?, output).await,
+        Command::Login(login) => login.run(&client()?, output).await,
         Command::Keys(keys) => keys.run(&connect, output).await,
         Command::Registry(registry) => registry.run(&connect.registries()?, connect.cluster(), output).await,
         Command::Wait(wait) => wait.run(&connect, output).await,
         Command::Ready(ready) => ready.run(&connect, output).await,
         Command::Up(up) => up.run(connect.cluster(), output).await,
         Command::Tied(tied) => tied.run(),
-        Command::Bench(bench) => bench.run(&client()?, output).await,
+        Command::Bench(bench) => bench.run(&client()?, &connect.credentials()?, output).await,
         Command::Completions(completions) => completions.run(Cli::command()),
     }
 }

@@ -24,7 +24,11 @@ pub(crate) struct Ready {
 impl Ready {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        let client = Client::builder().endpoint(at).attempt_timeout(connect.timeout()).build()?;
+        let client = Client::builder()
+            .endpoint(at)
+            .credentials(connect.certificates()?)
+            .attempt_timeout(connect.timeout())
+            .build()?;
         let health = client.readiness().await?;
         if format == Format::Json {
             output::json(&health)?;

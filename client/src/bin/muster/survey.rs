@@ -93,7 +93,7 @@ pub(crate) fn current(members: &[Member]) -> impl Iterator<Item = &Member> {
 
 /// `http://host:port` without the scheme.
 pub(crate) fn host_and_port(url: &str) -> &str {
-    url.trim_start_matches("http://")
+    url.split_once("://").map_or(url, |(_, rest)| rest)
 }
 
 fn one_view_each(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {

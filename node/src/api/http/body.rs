@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
-use super::state::AppState;
+use crate::api::AppState;
 use crate::api::admission::Share;
 
 /// 4 KiB suffice for a JSON body with a few short fields.

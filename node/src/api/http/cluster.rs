@@ -1,17 +1,20 @@
-//! The calls below `/cluster` that change it.
+//! The calls below `/cluster` that change it, and `/backup`.
 
 use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use muster_client::api::cluster::{ConfigValue, Transfer};
+use muster_client::api::cluster::{ConfigValue, Revision, Transfer};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::error::ApiError;
 use super::query::Query;
-use super::state::AppState;
-use super::{answer, body};
+use super::{answer, body, caller};
+use crate::api::AppState;
+
+/// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
+const HIGHEST_REVISION: u64 = 1 << 52;
 
 /// `PUT /cluster/config/{name}`.
 pub(super) async fn set_config(
@@ -21,7 +24,8 @@ pub(super) async fn set_config(
     name: &str,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, ConfigValue) = arguments(app, request, payload, &["value"]).await?;
-    Ok(answer::ok(&app.admin.set_config(name, &wanted.value, timeout).await?))
+    let set = app.admin.set_config(name, &wanted.value, timeout).await;
+    Ok(answer::ok(&caller(request).audit(format_args!("set {name:.64} to {:?}", wanted.value), set)?))
 }
 
 /// `POST /cluster/leader/transfer`.
@@ -31,7 +35,30 @@ pub(super) async fn transfer(
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, Transfer) = arguments(app, request, payload, &["to"]).await?;
-    Ok(answer::ok(&app.admin.transfer(wanted.to, timeout).await?))
+    let (moved, to) =
+        (app.admin.transfer(wanted.to, timeout).await, wanted.to.map_or("any voter".to_owned(), Into::into));
+    Ok(answer::ok(&caller(request).audit(format_args!("transfer the leadership to {to}"), moved)?))
+}
+
+/// `POST /cluster/revision`.
+pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let (timeout, Revision { revision }) = arguments(app, request, payload, &["revision"]).await?;
+    if revision > HIGHEST_REVISION {
+        return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {HIGHEST_REVISION}")));
+    }
+    let skipped = app.keyspace.skip_to(revision, timeout).await;
+    Ok(answer::ok(&Revision {
+        revision: caller(request).audit(format_args!("raise the revision to {revision}"), skipped)?,
+    }))
+}
+
+/// `GET /backup`. If it fails after its head, the connection breaks, and the file has no checksum.
+pub(super) async fn backup(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let begun = app.admin.backup(Query::only_timeout(request)?).await;
+    let (revision, pieces) = caller(request).audit("make a backup", begun)?;
+    let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
+    answer::revision(response.headers_mut(), revision);
+    Ok(response)
 }
 
 /// `POST /cluster/members/{id}/leave`, for a member that `is_live`, and `POST /cluster/members/{id}/remove`.
@@ -46,11 +73,8 @@ pub(super) async fn remove(
     struct Nothing {}
     let id = member(id)?;
     let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
-    if is_live {
-        app.admin.leave(id, timeout).await?;
-    } else {
-        app.admin.remove(id, timeout).await?;
-    }
+    let removed = if is_live { app.admin.leave(id, timeout).await } else { app.admin.remove(id, timeout).await };
+    caller(request).audit(format_args!("remove the member {id}"), removed)?;
     Ok(answer::ok(&app.admin.members()))
 }
 

@@ -14,6 +14,8 @@ use muster_listener::{TooManyStreams, TooMuchUnread};
 use super::answer;
 use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
+use crate::api::gate::Denial;
+use crate::kv::users::UserError;
 use crate::kv::{ReadError, Rejection, WriteError};
 use crate::ring::RingError;
 
@@ -141,6 +143,11 @@ impl ApiError {
         if let Some(current) = self.current {
             headers.insert(header::ETAG, answer::etag(current));
         }
+        if status == StatusCode::UNAUTHORIZED {
+            // With this, a browser asks its user for the password.
+            headers
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="Muster", charset="UTF-8""#));
+        }
         if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);
         }
@@ -172,10 +179,28 @@ impl From<Rejection> for ApiError {
         let (code, oldest_revision) = match rejection {
             Rejection::NoLease(_) | Rejection::NoKey => (ErrorCode::NotFound, None),
             Rejection::LeaseExists(_) | Rejection::LeaseOfAKey(_) => (ErrorCode::Conflict, None),
+            Rejection::Users(
+                UserError::NoUser | UserError::NoRole | UserError::RoleNotGranted | UserError::PermissionNotGranted,
+            ) => (ErrorCode::NotFound, None),
+            Rejection::Users(UserError::InvalidName | UserError::NoKeys) => (ErrorCode::BadRequest, None),
+            Rejection::Users(_) => (ErrorCode::Conflict, None),
             Rejection::Compacted { oldest } => (ErrorCode::Compacted, Some(oldest)),
             Rejection::Future { .. } | Rejection::TooManyKeys => (ErrorCode::BadRequest, None),
         };
         Self { oldest_revision, ..Self::new(code, rejection.to_string()) }
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        let code = match denial {
+            Denial::Anonymous | Denial::Unproven => ErrorCode::Unauthenticated,
+            Denial::Forbidden(_) => ErrorCode::Forbidden,
+            Denial::Invalid(_) => ErrorCode::BadRequest,
+            Denial::Overloaded => ErrorCode::Overloaded,
+            Denial::Read(error) => return error.into(),
+        };
+        Self::new(code, denial.to_string())
     }
 }
 

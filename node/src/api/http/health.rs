@@ -10,7 +10,7 @@ use muster_client::api::health::{Check, Health};
 use super::answer;
 use super::error::ApiError;
 use super::query::Query;
-use super::state::AppState;
+use crate::api::AppState;
 use crate::api::admin::AdminError;
 
 /// `GET /livez`: this process answers. Orchestrators restart a process that fails this check, so it checks nothing that

@@ -9,14 +9,15 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_client::api::Key;
 use muster_client::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use muster_client::api::session::WriteId;
+use muster_client::api::users::{Access, Space};
 use muster_client::api::watch::History;
 use tokio::time::Instant;
 
 use super::condition::{self, OfRead, Verdict};
 use super::error::ApiError;
 use super::query::Query;
-use super::state::AppState;
-use super::{answer, body, idempotency, lease};
+use super::{answer, body, caller, idempotency, lease};
+use crate::api::AppState;
 use crate::api::admission::Aside;
 use crate::kv::{
     Freshness, Idempotency, Keys, Operation, PageQuery, Put, Reading, Rejection, Versioned, WriteError, Written,
@@ -37,9 +38,14 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let (revision, wait, timeout) = (query.number("revision")?, query.wait("wait")?, query.timeout()?);
     query.finish()?;
     let conditions = condition::of_read(request.headers())?;
+    let allow = || app.gate.allow_keys(&caller(request), Access::Read, Space::Kv, || Keys::One(key.clone().into()));
+    allow()?;
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
-        (None, Some(wait)) => Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?,
+        (None, Some(wait)) => {
+            let reading = Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?;
+            allow().map(|()| reading)?
+        }
         (_, None) => {
             let _aside = aside(app, freshness)?;
             app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
@@ -162,6 +168,7 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     };
     let (freshness, timeout) = (query.freshness()?, query.timeout()?);
     query.finish()?;
+    app.gate.allow_read(&caller(request), &wanted.keys)?;
     // Taken first: a page from before the history began cannot be continued at its revision.
     let history = app.keyspace.history();
     let aside = aside(app, freshness)?;
@@ -183,6 +190,7 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     let mut query = Query::parse(request.query_string())?;
     let (page, freshness, timeout) = ((query.number("revision")?, query.page()?), query.freshness()?, query.timeout()?);
     query.finish()?;
+    app.gate.allow_read(&caller(request), &Keys::One(key.clone()))?;
     let aside = aside(app, freshness)?;
     let reading = app.keyspace.versions(key.clone(), page, freshness, timeout).await?;
     drop(aside);
@@ -199,11 +207,13 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
 pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
     let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
-    let oldest_revision = match app.keyspace.compact(revision, timeout).await {
-        Ok(()) => revision,
-        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
-        Err(error) => return Err(error.into()),
-    };
+    let compacted = app.keyspace.compact(revision, timeout).await;
+    let oldest_revision =
+        match caller(request).audit(format_args!("compact the history before revision {revision}"), compacted) {
+            Ok(()) => revision,
+            Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
+            Err(error) => return Err(error.into()),
+        };
     Ok(answer::ok(&Compacted { oldest_revision }))
 }
 
@@ -275,5 +285,6 @@ pub(super) async fn write(
     options: Options,
 ) -> Result<Written, ApiError> {
     let idempotency = options.mark(request, &operation)?;
+    app.gate.allow_write(&caller(request), &operation, options.timeout).await?;
     Ok(app.keyspace.write(operation, idempotency, options.timeout).await?)
 }

@@ -9,13 +9,15 @@ use futures_util::future::join_all;
 use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
 use muster_client::api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
+use muster_client::api::users::{Access, Space};
 use muster_ring::record::milliseconds;
 use muster_ring::{Layout, NodeNumber, Record};
 
 use super::error::ApiError;
 use super::query::{Query, bad};
-use super::state::AppState;
-use super::{answer, cluster};
+use super::{answer, caller, cluster};
+use crate::api::AppState;
+use crate::kv::Keys;
 use crate::metrics::Text;
 use crate::ring::RingError;
 
@@ -26,7 +28,10 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     let show = query.text("show");
     query.finish()?;
     match (key, show.as_deref()) {
-        (Some(key), None) => Ok(answer::ok(&owners(app, &key).await?)),
+        (Some(key), None) => {
+            app.gate.allow_keys(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()))?;
+            Ok(answer::ok(&owners(app, &key).await?))
+        }
         (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
         (None, None) => Ok(answer::ok(&overview(app)?)),
         (None, Some("repair")) => Ok(answer::ok(&with_repair(app).await?)),
@@ -44,7 +49,8 @@ pub(super) async fn forget(
 ) -> Result<HttpResponse, ApiError> {
     let id = cluster::member(id)?;
     let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
-    app.admin.forget(&app.ring, id, force, timeout).await?;
+    let forgotten = app.admin.forget(&app.ring, id, force, timeout).await;
+    caller(request).audit(format_args!("forget the ring's data of {id}"), forgotten)?;
     Ok(answer::ok(&overview(app)?))
 }
 

@@ -8,14 +8,15 @@ use muster_client::api::key::MAX_KEY;
 use muster_client::api::kv::{DeleteAnswer, MAX_PAGE, Value};
 use muster_client::api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
 use muster_client::api::quantity::Span;
+use muster_client::api::users::{Access, Space};
 use muster_client::api::{ErrorCode, Key};
 
 use super::error::ApiError;
 use super::kv::{self, Options};
 use super::query::{self, Query};
-use super::state::AppState;
-use super::{answer, body, idempotency, txn};
-use crate::kv::{Holder, LeaseId, Lifetime, LockLease, Operation, Written};
+use super::{answer, body, caller, idempotency, txn};
+use crate::api::AppState;
+use crate::kv::{Holder, Keys, LeaseId, Lifetime, LockLease, LockName, Operation, Written};
 
 /// `POST /leases`.
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
@@ -28,6 +29,7 @@ pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payloa
 /// `POST /leases/{id}/renew`.
 pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let (id, timeout) = (id(raw_id)?, Query::only_timeout(request)?);
+    app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     Ok(answer::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
 }
 
@@ -37,6 +39,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     let (id, after, timeout) = (id(raw_id)?, query.key("start_after")?, query.timeout()?);
     query.finish()?;
     let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
+    app.gate.allow_leases(&caller(request), Access::Read, vec![id], timeout).await?;
     let more = keys.len() > MAX_PAGE;
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
@@ -75,8 +78,12 @@ pub(super) async fn lock(
         txn::value(value, text)?.unwrap_or_default(),
         query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?,
     );
+    let lock = allowed(app, request, &name, Access::ReadWrite)?;
+    if let LockLease::Given(id) = lease {
+        app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
+    }
     let _aside = app.admission.await_others()?;
-    match app.keyspace.lock(&name, (lease, value), wait, muster_listener::client_left(request), timeout).await? {
+    match app.keyspace.lock(&lock, (lease, value), wait, muster_listener::client_left(request), timeout).await? {
         Some(holder) => Ok(held(holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
     }
@@ -84,7 +91,10 @@ pub(super) async fn lock(
 
 /// `GET` and `HEAD /locks/{name}`.
 pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
-    let holder = app.keyspace.holder(&name(raw_name)?, Query::only_timeout(request)?).await?;
+    let holder = app
+        .keyspace
+        .holder(&allowed(app, request, &name(raw_name)?, Access::Read)?, Query::only_timeout(request)?)
+        .await?;
     holder.map(held).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
 }
 
@@ -94,7 +104,7 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
     let (name, token, timeout) = (name(raw_name)?, query.number("token")?, query.timeout()?);
     query.finish()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
-    match app.keyspace.unlock(&name, token, timeout).await? {
+    match app.keyspace.unlock(&allowed(app, request, &name, Access::ReadWrite)?, token, timeout).await? {
         Some(revision) => Ok(answer::ok(&DeleteAnswer { key: name, revision, existed: true })),
         None => {
             let message =
@@ -102,6 +112,13 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
             Err(ApiError::new(ErrorCode::NotFound, message))
         }
     }
+}
+
+/// A lock, if the client may use its keys.
+fn allowed(app: &AppState, request: &HttpRequest, name: &Key, access: Access) -> Result<LockName, ApiError> {
+    let lock = LockName::new(name);
+    app.gate.allow_keys(&caller(request), access, Space::Kv, || Keys::Prefix(lock.prefix.clone()))?;
+    Ok(lock)
 }
 
 fn held(Holder { token, lease, key, value }: Holder) -> HttpResponse {

@@ -7,21 +7,18 @@ use actix_web::HttpResponse;
 use actix_web::body::{BodySize, MessageBody};
 use actix_web::http::header::{self, HeaderValue};
 
-use super::state::AppState;
 use super::{ROUTES, Route, Verb, layout};
-use crate::metrics::{Kind, Text, process};
+use crate::api::AppState;
+use crate::metrics::{Kind, Text, Times, process};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-/// Upper bounds in microseconds, from a local read in memory to the longest wait of a write.
-const BUCKETS: [u64; 14] =
-    [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 5_000_000];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 /// One for each route, and one for paths that do not exist.
 const SERIES: usize = ROUTES.len() + 1;
 
 /// Counts responses. The label values are fixed, so a few arrays of atomics suffice.
 #[derive(Debug)]
-pub(super) struct Metrics {
+pub(in crate::api) struct Metrics {
     series: [Series; SERIES],
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
@@ -30,13 +27,11 @@ pub(super) struct Metrics {
 #[derive(Debug, Default)]
 struct Series {
     answered: [[AtomicU64; CLASSES.len()]; Verb::ALL.len()],
-    /// Not cumulative. The last bucket counts requests slower than every bound.
-    took: [AtomicU64; BUCKETS.len() + 1],
-    took_us: AtomicU64,
+    took: Times,
 }
 
 impl Metrics {
-    pub(super) fn new() -> Self {
+    pub(in crate::api) fn new() -> Self {
         Self {
             series: std::array::from_fn(|_| Series::default()),
             sent_bytes: AtomicU64::new(0),
@@ -49,16 +44,14 @@ impl Metrics {
         let series = &self.series[route.map_or(SERIES - 1, |route| route as usize)];
         let class = usize::from(response.status().as_u16() / 100).clamp(1, CLASSES.len()) - 1;
         series.answered[verb as usize][class].fetch_add(1, Ordering::Relaxed);
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        series.took[BUCKETS.partition_point(|&bound| bound < us)].fetch_add(1, Ordering::Relaxed);
-        series.took_us.fetch_add(us, Ordering::Relaxed);
+        series.took.add(took);
         if let BodySize::Sized(bytes) = response.body().size() {
             self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     /// Counts a received body.
-    pub(super) fn received(&self, bytes: usize) {
+    pub(in crate::api) fn received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -78,23 +71,7 @@ impl Metrics {
         }
         let name = "muster_http_request_seconds";
         into.family(name, Kind::Histogram, "Time from the head of a request to its response, by route.");
-        for (route, series) in routes() {
-            let counts: Vec<u64> = series.took.iter().map(|count| count.load(Ordering::Relaxed)).collect();
-            let total: u64 = counts.iter().sum();
-            if total == 0 {
-                continue;
-            }
-            let mut below = 0;
-            for (bound, count) in BUCKETS.iter().zip(&counts) {
-                below += count;
-                let bound = (*bound as f64 / 1e6).to_string();
-                into.sample("muster_http_request_seconds_bucket", &[("route", route), ("le", &bound)], below);
-            }
-            into.sample("muster_http_request_seconds_bucket", &[("route", route), ("le", "+Inf")], total);
-            let sum = series.took_us.load(Ordering::Relaxed) as f64 / 1e6;
-            into.sample("muster_http_request_seconds_sum", &[("route", route)], sum);
-            into.sample("muster_http_request_seconds_count", &[("route", route)], total);
-        }
+        routes().for_each(|(route, series)| series.took.write(name, ("route", route), into));
         let received = self.received_bytes.load(Ordering::Relaxed);
         into.counter("muster_http_received_bytes_total", "Bytes of request bodies received.", received);
         let sent = self.sent_bytes.load(Ordering::Relaxed);
@@ -116,6 +93,8 @@ pub(super) async fn get(app: &AppState) -> HttpResponse {
     text.gauge("muster_http_answer_bytes", "Bytes of long responses that clients have not read yet.", answers);
     let bodies = app.admission.body_bytes();
     text.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
+    app.etcd.write(&mut text);
+    text.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
     process(&mut text);
     app.admin.collect(&mut text).await;
     layout::collect(app, &mut text);

@@ -7,7 +7,6 @@
 //! Requests are routed by their raw path. actix would decode it first, but here `a%2Fb`, `a//b` and `a/../b` are three
 //! keys. No handler knows about replication or storage.
 
-mod activity;
 mod answer;
 mod body;
 mod cluster;
@@ -16,6 +15,7 @@ mod dashboard;
 mod error;
 #[cfg(test)]
 pub(crate) mod fuzz;
+mod gateway;
 mod health;
 mod idempotency;
 mod kv;
@@ -26,20 +26,25 @@ mod openapi;
 mod query;
 mod ring;
 pub(crate) mod server;
-mod state;
 mod txn;
+mod users;
 mod watch;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use actix_web::http::Method;
+use actix_web::http::header::{AUTHORIZATION, HeaderValue};
 use actix_web::web::Payload;
-use actix_web::{HttpRequest, HttpResponse};
+use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 
 use error::ApiError;
+pub(super) use metrics::Metrics;
 use query::Query;
-pub(crate) use state::AppState;
+
+use super::AppState;
+use super::gate::{Caller, Level};
+use crate::kv::ReadError;
 
 /// The calls, in the order of [`ROUTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +73,13 @@ enum Route {
     Leave,
     Remove,
     Forget,
+    Revision,
+    Backup,
+    Users,
+    Login,
+    Gateway,
+    Version,
+    Health,
     Live,
     Ready,
     Metrics,
@@ -79,7 +91,7 @@ enum Route {
 const READS: &str = "GET, HEAD";
 
 /// Every call, with its path as in `openapi.json` and its methods as in `Allow`.
-const ROUTES: [(Route, &str, &str); 29] = [
+const ROUTES: [(Route, &str, &str); 36] = [
     (Route::Key, "/kv/{key}", "GET, HEAD, PUT, POST, DELETE"),
     (Route::Keys, "/kv", "GET, HEAD, DELETE"),
     (Route::History, "/history/{key}", READS),
@@ -104,6 +116,13 @@ const ROUTES: [(Route, &str, &str); 29] = [
     (Route::Leave, "/cluster/members/{id}/leave", "POST"),
     (Route::Remove, "/cluster/members/{id}/remove", "POST"),
     (Route::Forget, "/cluster/ring/{id}/forget", "POST"),
+    (Route::Revision, "/cluster/revision", "POST"),
+    (Route::Backup, "/backup", "GET"),
+    (Route::Users, "/users", "GET, HEAD, POST"),
+    (Route::Login, "/login", "POST"),
+    (Route::Gateway, "/v3/{call}", "POST"),
+    (Route::Version, "/version", READS),
+    (Route::Health, "/health", READS),
     (Route::Live, "/livez", READS),
     (Route::Ready, "/readyz", READS),
     (Route::Metrics, "/metrics", READS),
@@ -119,7 +138,10 @@ async fn handle(
 ) -> Result<HttpResponse, ApiError> {
     let At { route, varying, verb } = at;
     let methods = ROUTES[route as usize].2;
-    if verb.only_reads() && methods == READS && !matches!(route, Route::Ring | Route::RingKeys | Route::History) {
+    if verb.only_reads()
+        && methods == READS
+        && !matches!(route, Route::Ring | Route::RingKeys | Route::History | Route::Health)
+    {
         Query::parse(request.query_string())?.finish()?;
     }
     match (route, verb) {
@@ -159,6 +181,14 @@ async fn handle(
         (Route::Leave, Verb::Post) => cluster::remove(app, request, payload, varying, true).await,
         (Route::Remove, Verb::Post) => cluster::remove(app, request, payload, varying, false).await,
         (Route::Forget, Verb::Post) => layout::forget(app, request, payload, varying).await,
+        (Route::Revision, Verb::Post) => Box::pin(cluster::skip(app, request, payload)).await,
+        (Route::Backup, Verb::Get) => Box::pin(cluster::backup(app, request)).await,
+        (Route::Users, Verb::Get | Verb::Head) => Box::pin(users::get(app, request)).await,
+        (Route::Users, Verb::Post) => Box::pin(users::post(app, request, payload)).await,
+        (Route::Login, Verb::Post) => Box::pin(users::login(app, request, payload)).await,
+        (Route::Gateway, Verb::Post) => Ok(Box::pin(gateway::post(app, request, payload, varying)).await),
+        (Route::Version, Verb::Get | Verb::Head) => Ok(gateway::version()),
+        (Route::Health, Verb::Get | Verb::Head) => Ok(gateway::health(app, request)),
         (Route::Live, Verb::Get | Verb::Head) => Ok(health::live()),
         (Route::Ready, Verb::Get | Verb::Head) => Ok(health::ready(app)),
         (Route::Metrics, Verb::Get | Verb::Head) => Ok(metrics::get(app).await),
@@ -228,6 +258,9 @@ impl Route {
         if let Some(key) = path.strip_prefix("/d/") {
             return Some((Self::RingKey, key));
         }
+        if let Some(call) = path.strip_prefix("/v3/") {
+            return Some((Self::Gateway, call));
+        }
         if let Some(key) = path.strip_prefix("/history/") {
             return Some((Self::History, key));
         }
@@ -259,8 +292,53 @@ impl Route {
 
     /// Whether monitoring uses it. Such requests are admitted under any load.
     fn is_monitoring(self) -> bool {
-        matches!(self, Self::Live | Self::Ready | Self::Metrics)
+        matches!(self, Self::Live | Self::Ready | Self::Health | Self::Metrics)
     }
+
+    /// Who may use it. The handlers check the keys.
+    fn level(self, verb: Verb) -> Level {
+        use Route::*;
+        match self {
+            // The gateway has the rules of etcd's API.
+            Gateway | Version | Health | Live | Ready | Metrics | OpenApi => Level::Anyone,
+            Users if !verb.only_reads() => Level::Root,
+            Key | Keys | History | Watch | Txn | Leases | Lease | Renew | Lock | RingKeys | RingKey | Ring
+            | Members | State | Leader | Status | Activity | Config | Users | Login | Dashboard => Level::User,
+            Compact | ConfigValue | Transfer | Leave | Remove | Forget | Revision | Backup => Level::Root,
+        }
+    }
+}
+
+/// Handles a request if its client may use the route.
+async fn guarded(
+    app: &Arc<AppState>,
+    request: &HttpRequest,
+    payload: Payload,
+    at: At<'_>,
+) -> Result<HttpResponse, ApiError> {
+    let level = at.route.level(at.verb);
+    // A node without data answers questions about itself, and refuses reads of keys at once.
+    let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
+    if is_uninformed && !at.verb.only_reads() {
+        app.gate.informed(Query::parse(request.query_string())?.timeout()?).await?;
+    }
+    // Without users, only the log of changes needs the caller.
+    if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
+        let proof = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
+        let caller = app.gate.identify(proof, muster_listener::peer(request)).await?;
+        app.gate.allow(&caller, level)?;
+        request.extensions_mut().insert(caller);
+    }
+    let response = handle(app, request, payload, at).await;
+    if is_uninformed && at.verb.only_reads() && app.gate.is_enabled() {
+        return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
+    }
+    response
+}
+
+/// The client of a request.
+fn caller(request: &HttpRequest) -> Caller {
+    request.extensions().get().cloned().unwrap_or_default()
 }
 
 /// Answers any request.
@@ -272,7 +350,7 @@ async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> 
     let answered = match (at, app.admission.request(at.is_some_and(|at| at.route.is_monitoring()))) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
-        (Some(at), Ok(_share)) => handle(app, request, payload, at).await,
+        (Some(at), Ok(_share)) => guarded(app, request, payload, at).await,
     };
     let response = match answered {
         Ok(response) => response,

@@ -90,9 +90,9 @@ mod tests {
             statuses.insert(known.status());
         }
         // The type also has `Other`, for codes of later releases.
-        assert_eq!(codes.len(), 20);
+        assert_eq!(codes.len(), 21);
         // Any path may answer with these, so they stand in the introduction.
-        let mut described = BTreeSet::from([403, 405]);
+        let mut described = BTreeSet::from([401, 403, 405]);
         for item in whole["paths"].as_object().unwrap().values() {
             for operation in item.as_object().unwrap().values().filter(|value| value.is_object()) {
                 described.extend(keys(&operation["responses"]).iter().map(|status| status.parse::<u16>().unwrap()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use muster_client::api::Key;
-use muster_client::api::key::MAX_KEY;
+use muster_client::api::key::{MAX_KEY, MAX_STORED_KEY};
 use muster_client::api::kv::{DEFAULT_PAGE, MAX_PAGE};
 use muster_client::api::quantity::Span;
 use percent_encoding::percent_decode;
@@ -155,6 +155,8 @@ pub(super) fn wait(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
 pub(super) fn bound(name: &str, key: Key) -> Result<Key, ApiError> {
     match key.as_bytes().len() {
         ..=MAX_KEY => Ok(key),
+        // A page may end with a key from etcd's API.
+        ..=MAX_STORED_KEY if name == "start_after" => Ok(key),
         long => Err(ApiError::bad_request(format!("`{name}` has {long} bytes; no key has more than {MAX_KEY}"))),
     }
 }

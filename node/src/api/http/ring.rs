@@ -13,6 +13,7 @@ use muster_client::api::Key;
 use muster_client::api::error::ErrorCode;
 use muster_client::api::header as muster;
 use muster_client::api::ring::{RingKeys, RingWritten, Sibling, Siblings};
+use muster_client::api::users::{Access, Space};
 use muster_cluster::world;
 use muster_ring::quorum::Consistency;
 use muster_ring::{Version, VersionVector};
@@ -22,8 +23,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error::ApiError;
 use super::kv::{content_type, value_headers};
 use super::query::{Query, bad};
-use super::state::AppState;
 use super::{answer, body, idempotency};
+use crate::api::AppState;
 use crate::ring::{COPIES, Change, Found, Keys, RingRequest};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
@@ -35,7 +36,7 @@ const NOTHING: &str = "none";
 
 /// `GET` and `HEAD /d/{key}`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
+    let key = allowed(app, request, raw_key, Access::Read)?;
     let mut query = Query::parse(request.query_string())?;
     let wants_all = match query.text("siblings").as_deref() {
         None => false,
@@ -110,7 +111,9 @@ fn parts(versions: &[Version]) -> HttpResponse {
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let limit = query.page()?;
-    let prefix = query.ring_key("prefix")?.unwrap_or_default().into();
+    let prefix: Bytes = query.ring_key("prefix")?.unwrap_or_default().into();
+    app.gate
+        .allow_keys(&super::caller(request), Access::Read, Space::Ring, || crate::kv::Keys::Prefix(prefix.clone()))?;
     let after = query.ring_key("start_after")?.map(Bytes::from);
     query.finish()?;
     let Keys { keys, more, missing } = app.ring.list(prefix, after, limit).await;
@@ -120,6 +123,13 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     Ok(answer::counted(response, &app.outgoing)?)
 }
 
+/// The key of a path, if the client may use it.
+fn allowed(app: &AppState, request: &HttpRequest, raw_key: &str, access: Access) -> Result<String, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    app.gate.allow_keys(&super::caller(request), access, Space::Ring, || crate::kv::Keys::One(key.clone().into()))?;
+    Ok(key.to_str()?.to_owned())
+}
+
 /// `PUT` and `POST /d/{key}`.
 pub(super) async fn put(
     app: &AppState,
@@ -127,7 +137,7 @@ pub(super) async fn put(
     payload: Payload,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
+    let key = allowed(app, request, raw_key, Access::Write)?;
     let content_type = content_type(request)?;
     let options = write_options(request, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
@@ -137,7 +147,7 @@ pub(super) async fn put(
 
 /// `DELETE /d/{key}`.
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
-    let key = Key::from_path(raw_key)?.to_str()?.to_owned();
+    let key = allowed(app, request, raw_key, Access::Write)?;
     let options = write_options(request, key.as_str())?;
     write(app, key, None, None, options).await
 }

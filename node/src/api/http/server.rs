@@ -10,14 +10,14 @@ use std::time::Duration;
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
 use actix_web::web::{self, Payload, ServiceConfig};
-use muster_listener::Limits;
+use muster_listener::{Limits, Site};
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::answer;
 use super::error::ApiError;
-use super::state::AppState;
+use crate::api::{AppState, activity, etcd};
 
 /// 1,024 connections may wait to be accepted, for example when all clients reconnect after the leader failed.
 const BACKLOG: u32 = 1_024;
@@ -71,13 +71,12 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Bound> {
 }
 
 impl Bound {
-    /// Serves on one thread for each core. Must be called within a tokio runtime. On loopback, the server answers to
-    /// `names`, to localhost and to IP addresses only.
-    pub(crate) fn serve(self, names: &[String], app: AppState) -> io::Result<Running> {
-        let node = (answer::NODE, app.node.clone());
+    /// Serves on one thread for each core. Must be called within a tokio runtime.
+    pub(crate) fn serve(self, site: Site, app: AppState) -> io::Result<Running> {
+        let node = (answer::NODE, answer::id(app.admin.view.me()));
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
-        tokio::spawn(super::activity::record(Arc::downgrade(&app)));
+        tokio::spawn(activity::record(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);
@@ -89,13 +88,14 @@ impl Bound {
         // A node with one core also holds 10,000 watches.
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
         let limits = Limits { connections_per_worker: LIMITS.connections_per_worker << u8::from(alone), ..LIMITS };
-        let server = muster_listener::serve(self.listener, limits, names, vec![node], routes)?;
+        let site = Site { headers: vec![node], http2: Some(etcd::grpc::handler(Arc::clone(&app))), ..site };
+        let server = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
         Ok(Running { app, handle, task: tokio::spawn(server), released })
     }
 
     /// Answers for a node that has left its cluster: the process is alive, and everything else fails with `why`.
-    pub(crate) fn serve_left(self, names: &[String], why: String) -> io::Result<ServerHandle> {
+    pub(crate) fn serve_left(self, site: Site, why: String) -> io::Result<ServerHandle> {
         let routes = move |routes: &mut ServiceConfig| {
             let why = why.clone();
             routes.default_service(web::to(move |request: HttpRequest| {
@@ -103,7 +103,7 @@ impl Bound {
                 async move { answer }
             }));
         };
-        let server = muster_listener::serve(self.listener, LIMITS, names, Vec::new(), routes)?;
+        let server = muster_listener::serve(self.listener, LIMITS, site, routes)?;
         let handle = server.handle();
         tokio::spawn(server);
         Ok(handle)

@@ -11,22 +11,21 @@ use muster_client::api::txn::{self as json, OperationResult, Relation, TxnAnswer
 
 use super::error::ApiError;
 use super::kv::{self, Options};
-use super::state::AppState;
-use super::{answer, body, lease, query};
+use super::{answer, body, caller, lease, query};
+use crate::api::AppState;
 use crate::kv::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
-
-/// A transaction has room for one of the largest values, and for 512 KiB more.
-const BESIDE_A_VALUE: usize = 512 << 10;
 
 /// `POST /txn`.
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
-    let longest = (app.max_value_size + BESIDE_A_VALUE) / 3 * 4;
+    let longest = app.max_request_size() / 3 * 4;
     let (body, _share) = body::read(app, request, payload, longest).await?;
     // An empty body is not the empty transaction: the client's pipeline may have failed.
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
     let txn = Arc::new(checked(given, app.max_value_size)?);
-    let mark = options.mark(request, &Operation::Txn(txn.clone()))?;
+    let operation = Operation::Txn(txn.clone());
+    app.gate.allow_write(&caller(request), &operation, options.timeout).await?;
+    let mark = options.mark(request, &operation)?;
     let done = app.keyspace.txn(txn.clone(), mark, options.timeout).await?;
     let results = txn.steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
         (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },

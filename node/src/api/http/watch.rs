@@ -28,8 +28,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::error::ApiError;
 use super::query::{self, Query};
-use super::state::AppState;
-use super::{answer, kv};
+use super::{answer, caller, kv};
+use crate::api::AppState;
+use crate::api::gate::Caller;
 use crate::kv::watch::Watcher;
 use crate::kv::{Event, Keys, ReadError, Rejection};
 
@@ -75,15 +76,20 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
         return Err(query::bad("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
     let (began, aside) = (Instant::now(), kv::aside(app, freshness)?);
+    let caller = caller(request);
+    app.gate.allow_read(&caller, &keys)?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
     drop(aside);
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
         refuse_future(app, request, from - 1, began + timeout).await?;
     }
     if let Some(wait) = wait {
-        return poll(app, watcher, previous, began + wait).await;
+        let keys = watcher.keys().clone();
+        let polled = poll(app, watcher, previous, began + wait).await;
+        return app.gate.allow_read(&caller, &keys).map_err(Into::into).and(polled);
     }
-    let watch = Stream { app: app.clone(), watcher, previous, every, progress_at: began, ready: VecDeque::new() };
+    let watch =
+        Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, ready: VecDeque::new() };
     let pieces = stream::unfold(Some(watch), async |watch| {
         let mut watch = watch?;
         Some(match watch.next().await {
@@ -179,6 +185,7 @@ fn polled(app: &AppState, events: Events) -> Result<HttpResponse, ApiError> {
 /// An open stream of events.
 struct Stream {
     app: Arc<AppState>,
+    caller: Caller,
     watcher: Watcher,
     previous: bool,
     /// The time between two `progress` events.
@@ -205,6 +212,7 @@ impl Stream {
                 () = sleep_until(self.progress_at) => None,
             },
         };
+        self.app.gate.allow_read(&self.caller, self.watcher.keys())?;
         let (mut piece, progress) = (Vec::new(), self.watcher.progress());
         let end = |piece: &mut Vec<u8>, id: Option<u64>| {
             piece.extend(id.into_iter().flat_map(|id| format!("id: {id}\n").into_bytes()));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use log::{debug, info, warn};
 use muster_client::Error;
 use muster_client::api::registry::{Registration, Seed};
-use muster_client::http::Registry;
+use muster_client::http::{Credentials, Registry};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -116,8 +116,14 @@ impl Discovery {
     ///
     /// The first registry in alphabetical order decides who founds the cluster, so that it does not matter in which
     /// order each node names them. `registration.cluster_id` is a cluster that this node is a member of.
-    pub fn start(id: Uuid, urls: &[String], registration: Registration) -> Result<Self, Error> {
-        let mut registries = urls.iter().map(|url| Registry::new(url)).collect::<Result<Vec<_>, _>>()?;
+    pub fn start(
+        id: Uuid,
+        urls: &[String],
+        credentials: &Credentials,
+        registration: Registration,
+    ) -> Result<Self, Error> {
+        let mut registries =
+            urls.iter().map(|url| Registry::with_credentials(url, credentials)).collect::<Result<Vec<_>, _>>()?;
         registries.sort_by(|a, b| a.endpoint().cmp(b.endpoint()));
         registries.dedup_by(|a, b| a.endpoint() == b.endpoint());
         let unheard = registries.iter().map(|registry| (registry.endpoint().to_owned(), Word::Untried)).collect();

@@ -30,7 +30,14 @@ struct Running {
 impl Running {
     fn start(dir: &Path) -> Self {
         let http = "127.0.0.1:0".parse().unwrap();
-        let flags = Flags { http, data_dir: dir.to_owned(), lease: Duration::from_secs(2), config: None };
+        let flags = Flags {
+            http,
+            data_dir: dir.to_owned(),
+            lease: Duration::from_secs(2),
+            tls: Default::default(),
+            registry_token: None,
+            config: None,
+        };
         let (stop, stopped) = oneshot::channel();
         let (tell, told) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -110,7 +117,7 @@ fn registration(expect: u32) -> Registration {
 
 fn node(n: u128, registries: &[&Running], expect: u32) -> Discovery {
     let urls: Vec<String> = registries.iter().map(|registry| registry.url.clone()).collect();
-    Discovery::start(Uuid::from_u128(n), &urls, registration(expect)).unwrap()
+    Discovery::start(Uuid::from_u128(n), &urls, &Default::default(), registration(expect)).unwrap()
 }
 
 async fn settled(node: &Discovery, disk: &Disk) -> Settled {
@@ -208,7 +215,7 @@ async fn founders_with_different_names_for_a_registry_agree() {
     let urls = [[one.url.clone(), by_name(&two)], [by_name(&one), two.url.clone()]];
     let settling = [0, 1].map(|n| {
         let id = Uuid::from_u128(n as u128 + 1);
-        let node = Discovery::start(id, &urls[n], registration(1)).unwrap();
+        let node = Discovery::start(id, &urls[n], &Default::default(), registration(1)).unwrap();
         // Spawned, as a program would: the future has to be Send.
         tokio::spawn(async move {
             let disk = Disk::claiming(Uuid::from_u128(100 * (n as u128 + 1)));

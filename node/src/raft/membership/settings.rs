@@ -68,6 +68,11 @@ pub fn parse_replace_after(text: &str) -> Result<Span, String> {
     Ok(span)
 }
 
+/// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.
+pub fn outlives_members(name: &str) -> bool {
+    [VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
+}
+
 /// The name of the entry for a removed node.
 pub(in crate::raft) fn removed(id: Uuid) -> String {
     format!("{REMOVED}{id}")

@@ -148,7 +148,7 @@ impl Drop for LogFile {
 
 /// Creates a directory with its parents, and syncs their names. Without that, a power failure could lose the directory
 /// with all synced files in it.
-pub(in crate::storage) fn create_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -161,7 +161,7 @@ pub(in crate::storage) fn create_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Syncs the names in a directory.
-pub(in crate::storage) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     #[cfg(simulated)]
     muster_cluster::world::disk::reached()?;
     File::open(dir)?.sync_all()

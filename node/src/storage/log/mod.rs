@@ -63,7 +63,7 @@ mod tests;
 use control::{Control, Marks};
 use driver::Bell;
 pub(super) use driver::free_bytes;
-pub(super) use file::{create_dir, sync_dir};
+pub(crate) use file::{create_dir, sync_dir};
 use index::Index;
 use latency::Latency;
 use spares::Spares;

@@ -16,8 +16,8 @@
 use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
-/// The format of a state with a history. Without one it is 1, which earlier releases read too.
-pub(super) const VERSION: u16 = 2;
+/// The format of a state with users. Without them it is 2, and without a history 1, which earlier releases read too.
+pub(super) const VERSION: u16 = 3;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;

@@ -18,7 +18,9 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 
 use super::log::free_bytes;
-use super::state::{APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, applied, records};
+use super::state::{
+    APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, USERS, applied, records,
+};
 use super::{Position, RESERVE};
 
 mod frame;
@@ -68,6 +70,7 @@ pub struct SnapshotReader {
     bytes: u64,
     expected_bytes: u64,
     stage: Stage,
+    version: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +138,12 @@ impl SnapshotView {
             expected_bytes: (self.generation.engine()?.bytes() + history_bytes).max(1),
             _generation: self.generation.clone(),
             stage: Stage::Head,
+            // An earlier release would ignore the users, and serve the keys to all.
+            version: if self.snapshot.get(USERS)?.is_some() {
+                frame::VERSION
+            } else {
+                1 + u16::from(self.history.is_some())
+            },
         })
     }
 }
@@ -145,7 +154,7 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head(if self.history.is_some() { frame::VERSION } else { 1 })
+                frame::head(self.version)
             }
             Stage::Rows => match self.events_frame()?.map_or_else(|| self.rows_frame(), |frame| Ok(Some(frame)))? {
                 Some(frame) => frame,

@@ -23,7 +23,9 @@ use tokio::sync::watch;
 
 use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, OpenError, Position};
+use crate::backup::Item;
 use crate::kv::lessor::Lessor;
+use crate::kv::users::Users;
 use crate::kv::{Outcome, ReadError, Versioned, Write};
 
 mod apply;
@@ -55,12 +57,13 @@ pub(super) use engine::{Engine, RowIter, Snapshot};
 pub(super) use event_log::{Contents, EventLog, Start};
 pub(super) use generation::{Generation, check_old_tables};
 pub use history::{Bookmark, Piece};
+use read::ClusterRows;
 pub(super) use read::applied;
-pub use reader::{Reader, Version};
+pub use reader::{Moment, Reader, Version};
 pub(super) use record::records;
 pub use rows::History;
 use rows::MEMBERSHIP;
-pub(super) use rows::{APPLIED, Applied};
+pub(super) use rows::{APPLIED, Applied, USERS};
 use sessions::{Sessions, Uses};
 
 /// The advice for a state that cannot be read.
@@ -89,6 +92,7 @@ pub struct State {
     progress: watch::Sender<Progress>,
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
+    users: watch::Sender<Arc<Users>>,
     session_uses: Arc<Uses>,
     /// The size limit of the history in bytes.
     history_limit: AtomicU64,
@@ -165,8 +169,7 @@ impl State {
         let lessor = read::lessor(&generation).map_err(damaged)?;
         let session_uses = Arc::<Uses>::default();
         let sessions = Sessions::load(&generation, session_uses.clone()).map_err(damaged)?;
-        let configuration = read::configuration(&generation).map_err(damaged)?;
-        let layout = read::layout(&generation).map_err(damaged)?;
+        let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(damaged)?;
         let progress = publishable(&applied);
         Ok(Self {
             dir: dir.to_owned(),
@@ -181,6 +184,7 @@ impl State {
             progress: watch::Sender::new(progress),
             configuration: watch::Sender::new(Arc::new(configuration)),
             layout: watch::Sender::new(Arc::new(layout)),
+            users: watch::Sender::new(Arc::new(users)),
             session_uses,
             history_limit: AtomicU64::new(u64::MAX),
             written_beside: AtomicU64::new(0),
@@ -249,6 +253,11 @@ impl State {
         self.layout.subscribe()
     }
 
+    /// The users and roles. They change before [`Self::progress`] does.
+    pub fn users(&self) -> watch::Receiver<Arc<Users>> {
+        self.users.subscribe()
+    }
+
     /// How long ago the last write of a session was applied here; `None` for a session that is not known.
     pub fn session_idle(&self, session: u128) -> Option<Duration> {
         self.session_uses.idle(session)
@@ -277,13 +286,29 @@ impl State {
         let configured = batch.commit()?;
         applier.ahead = false;
         if configured {
-            self.publish(read::configuration(&generation)?, read::layout(&generation)?);
+            self.publish(ClusterRows::latest(&generation)?);
         }
         let bytes: usize = entries.iter().map(|entry| entry.change.size()).sum();
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.written_beside.fetch_add(history_end(&applier.applied) - before, Ordering::Relaxed);
         self.progress.send_replace(publishable(&applier.applied));
         Ok(outcomes)
+    }
+
+    /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. The store is then
+    /// at `revision`, and all leases start at `stamp_ms`. Blocks.
+    pub fn load(
+        &self,
+        (position, revision, stamp_ms): (Position, u64, u64),
+        items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
+    ) -> Result<(), StateError> {
+        let (mut applier, generation) = (self.applier()?, self.generation());
+        applier.applied = Applied { revision, stamp_ms, ..Applied::at(position) };
+        let mut batch = Applier::new(self, &generation, &mut applier);
+        items(&mut |item| batch.load(item))?;
+        batch.commit()?;
+        self.progress.send_replace(publishable(&applier.applied));
+        generation.engine()?.flush().map(drop)
     }
 
     /// Applies entries if the engine certainly does not block: a few microseconds for each write. `None`: it could
@@ -340,7 +365,7 @@ impl State {
         let generation = staged.generation;
         let applied = applied(&generation)?;
         let sessions = Sessions::load(&generation, self.session_uses.clone())?;
-        let (configuration, layout) = (read::configuration(&generation)?, read::layout(&generation)?);
+        let cluster = ClusterRows::latest(&generation)?;
         let lessor = read::lessor(&generation)?;
         // Without space for the new name, the engine in use is out of space as well.
         let current = self.generation();
@@ -349,6 +374,8 @@ impl State {
             Err(closed) => closed,
         })?;
         generation.engine()?.begin_at(applied.position);
+        // No request may read the new keys under the old permissions.
+        self.users.send_replace(Arc::new(cluster.users.clone()));
         // Until the new engine is in place.
         self.avoid_cache.store(true, Ordering::SeqCst);
         let old = {
@@ -366,11 +393,12 @@ impl State {
         muster_cluster::world::disk::synced(&self.dir).map_err(|error| StateError(error.to_string()))?;
         self.progress.send_replace(publishable(&applied));
         *applier = ApplierState::new(applied, sessions);
-        self.publish(configuration, layout);
+        self.publish(cluster);
         Ok(())
     }
 
-    fn publish(&self, configuration: BTreeMap<String, String>, layout: Layout) {
+    fn publish(&self, ClusterRows { configuration, layout, users }: ClusterRows) {
+        self.users.send_replace(Arc::new(users));
         self.configuration.send_replace(Arc::new(configuration));
         if layout.version != self.layout.borrow().version {
             self.layout.send_replace(Arc::new(layout));

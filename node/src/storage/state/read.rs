@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use muster_ring::Layout;
+use serde::de::DeserializeOwned;
 
-use super::StateError;
 use super::generation::Generation;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease};
+use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
+use super::{Snapshot, StateError};
+use crate::kv::LeaseId;
 use crate::kv::lessor::Lessor;
+use crate::kv::users::Users;
 
 /// One row as it is.
 pub(super) fn row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {
@@ -26,33 +29,59 @@ pub(super) fn parse_applied(generation: &Generation, row: Option<Bytes>) -> Resu
         .ok_or_else(|| generation.unreadable(APPLIED))
 }
 
-/// The replicated configuration.
-pub(super) fn configuration(generation: &Generation) -> Result<BTreeMap<String, String>, StateError> {
-    let mut configuration = BTreeMap::new();
-    for row in generation.engine()?.snapshot().prefix(&[CONFIGURATION]) {
-        let (name, value) = row?;
-        let text =
-            |bytes: &[u8]| std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| generation.unreadable(&name));
-        configuration.insert(text(name.get(1..).unwrap_or_default())?, text(&value)?);
-    }
-    Ok(configuration)
+/// What the cluster keeps beside the keys.
+pub(super) struct ClusterRows {
+    pub(super) configuration: BTreeMap<String, String>,
+    pub(super) layout: Layout,
+    pub(super) users: Users,
 }
 
-/// The layout of the ring.
-pub(super) fn layout(generation: &Generation) -> Result<Layout, StateError> {
-    match row(generation, LAYOUT)? {
-        Some(value) => postcard::from_bytes(&value).map_err(|_| generation.unreadable(LAYOUT)),
-        None => Ok(Layout::default()),
+impl ClusterRows {
+    pub(super) fn read(generation: &Generation, snapshot: &Snapshot) -> Result<Self, StateError> {
+        let mut configuration = BTreeMap::new();
+        for row in snapshot.prefix(&[CONFIGURATION]) {
+            let (name, value) = row?;
+            let text =
+                |bytes: &[u8]| str::from_utf8(bytes).map(str::to_owned).map_err(|_| generation.unreadable(&name));
+            configuration.insert(text(name.get(1..).unwrap_or_default())?, text(&value)?);
+        }
+        Ok(Self {
+            configuration,
+            layout: decoded(generation, snapshot, LAYOUT)?,
+            users: decoded(generation, snapshot, USERS)?,
+        })
     }
+
+    pub(super) fn latest(generation: &Generation) -> Result<Self, StateError> {
+        Self::read(generation, &generation.engine()?.snapshot())
+    }
+}
+
+fn decoded<T: DeserializeOwned + Default>(
+    generation: &Generation,
+    snapshot: &Snapshot,
+    row: &[u8],
+) -> Result<T, StateError> {
+    let decode = |value: Bytes| postcard::from_bytes(&value).map_err(|_| generation.unreadable(row));
+    snapshot.get(row)?.map_or_else(|| Ok(T::default()), decode)
+}
+
+/// All leases.
+pub(super) fn leases(
+    generation: &Generation,
+    snapshot: &Snapshot,
+) -> impl Iterator<Item = Result<(LeaseId, Lease), StateError>> {
+    snapshot.prefix(&[LEASE]).map(|row| {
+        let (name, value) = row?;
+        rows::parse_lease_row(&name).zip(postcard::from_bytes(&value).ok()).ok_or_else(|| generation.unreadable(&name))
+    })
 }
 
 /// The timers of all leases.
 pub(super) fn lessor(generation: &Generation) -> Result<Lessor, StateError> {
     let mut lessor = Lessor::default();
-    for row in generation.engine()?.snapshot().prefix(&[LEASE]) {
-        let (name, value) = row?;
-        let lease = rows::parse_lease_row(&name).zip(postcard::from_bytes::<Lease>(&value).ok());
-        let (id, lease) = lease.ok_or_else(|| generation.unreadable(&name))?;
+    for lease in leases(generation, &generation.engine()?.snapshot()) {
+        let (id, lease) = lease?;
         lessor.set(id, Some(lease.timer()));
     }
     Ok(lessor)

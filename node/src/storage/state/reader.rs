@@ -18,11 +18,13 @@ use muster_client::api::kv::MAX_PAGE_BYTES;
 
 use super::engine::Snapshot;
 use super::generation::Generation;
+use super::read::ClusterRows;
 use super::record::Record;
 use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased};
 use super::{StateError, read};
+use crate::backup::Item;
 use crate::kv::{
-    Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnResult, Versioned,
+    Compare, Keys, LeaseId, Page, PageQuery, Ran, ReadError, Rejection, Step, StepResult, Txn, TxnResult, Versioned,
 };
 
 /// 2 KiB hold most events, and a longer one is read again.
@@ -30,11 +32,23 @@ const ONE_EVENT: usize = 2 << 10;
 /// 32 MiB: the most that the reads of a transaction return together.
 const MAX_RESULTS: usize = 32 << 20;
 
+const AMID: &str = "this node is applying a very large delete; retry a little later";
+
 /// A snapshot of the keys, with their history. Its methods may block on the disk.
 pub struct Reader {
     generation: Arc<Generation>,
     snapshot: Snapshot,
     applied: Applied,
+}
+
+/// The keys at a revision, or between two steps of a transaction.
+#[derive(Debug, Clone, Copy)]
+pub struct Moment<'a> {
+    reader: &'a Reader,
+    oldest: u64,
+    /// The keys that the `earlier` steps wrote are read at this revision, and all others at the `oldest`.
+    newest: u64,
+    earlier: &'a [&'a Step],
 }
 
 /// The revision that changed a key, and the key afterwards; `None`: it was deleted.
@@ -48,9 +62,7 @@ impl Reader {
         if applied.is_amid_a_write()
             && applied.history.is_none_or(|history| history.oldest_revision() > applied.revision)
         {
-            return Err(ReadError::NotReady(
-                "this node is applying a very large delete; retry a little later".to_owned(),
-            ));
+            return Err(ReadError::NotReady(AMID.to_owned()));
         }
         Ok(Self { generation, snapshot, applied })
     }
@@ -76,8 +88,31 @@ impl Reader {
 
     /// A page of keys.
     pub fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
-        let revision = self.checked(query.revision)?;
-        self.page_at(query, revision, |_| revision)
+        self.moment(query.revision)?.page(query)
+    }
+
+    /// The keys at a revision; `None`: at the latest.
+    pub fn moment(&self, revision: Option<u64>) -> Result<Moment<'_>, ReadError> {
+        let revision = self.checked(revision)?;
+        Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
+    }
+
+    /// Visits the items of a backup.
+    pub fn export(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
+        if self.applied.is_amid_a_write() {
+            return Err(ReadError::NotReady(AMID.to_owned()));
+        }
+        let ClusterRows { configuration, users, .. } = ClusterRows::read(&self.generation, &self.snapshot)?;
+        let settings = configuration.into_iter().map(|(name, value)| Item::Setting(name, value));
+        let leases = read::leases(&self.generation, &self.snapshot)
+            .map(|lease| lease.map(|(id, Lease { ttl_ms, is_of_a_key, .. })| Item::Lease { id, ttl_ms, is_of_a_key }));
+        for item in settings.chain((users.changes > 0).then_some(Item::Users(users))).map(Ok).chain(leases) {
+            if visit(item?).is_break() {
+                return Ok(());
+            }
+        }
+        self.moment(None)?
+            .scan(&Keys::ALL, None, |key, found| visit(Item::Key(Bytes::copy_from_slice(key), Some(found))))
     }
 
     /// The changes of a key up to a revision, newest first: about a page of bytes, and at most `limit`. The last one may
@@ -115,112 +150,54 @@ impl Reader {
 
     /// Runs a transaction that only reads.
     pub fn run(&self, txn: &Txn) -> Result<TxnResult, ReadError> {
-        let path = txn.choose(&mut |compare| self.holds(compare))?;
-        let steps = txn.steps(&path);
-        for step in &steps {
-            if let Step::Read(query) = step {
-                self.checked(query.revision)?;
-            }
-        }
-        Ok(TxnResult { results: self.results(&steps, &[], self.revision())?, revision: self.revision(), path })
+        self.results(txn, self.decide(txn)?)
     }
 
-    /// The results of the steps of a transaction that was applied, from its [outcome](crate::kv::Outcome::Txn). They can
-    /// be read for some seconds after a compaction, until the node deletes the events.
-    pub fn results(&self, steps: &[&Step], existed: &[u64], revision: u64) -> Result<Vec<StepResult>, ReadError> {
-        let existed = |at: usize| existed.get(at).copied().unwrap_or(0);
-        let changed = steps.iter().enumerate().any(|(at, step)| matches!(step, Step::Put(_)) || existed(at) > 0);
-        let (before, mut bytes) = (revision.saturating_sub(changed.into()), 0);
-        let result = |(at, step): (usize, &&Step)| {
-            let Step::Read(query) = step else { return Ok(StepResult::Existed(existed(at))) };
-            let oldest = query.revision.unwrap_or(before);
-            if oldest.saturating_add(1) < self.generation.engine()?.events().retired().max(self.history().complete_from)
-            {
-                return Err(Rejection::Compacted { oldest: self.history().oldest_revision() }.into());
-            }
-            // A transaction changes a key only once. So after that step, the key is as at the end.
-            let is_written = |key: &[u8]| query.revision.is_none() && steps[..at].iter().any(|step| step.writes(key));
-            let page = self.page_at(query, oldest, |key| if is_written(key) { revision } else { oldest })?;
+    /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
+    pub fn decide(&self, txn: &Txn) -> Result<Ran, ReadError> {
+        let path = txn.choose(&mut |compare| self.holds(compare))?;
+        let check =
+            |step: &Step| if let Step::Read(query) = step { self.checked(query.revision).map(|_| 0) } else { Ok(0) };
+        let existed = txn.steps(&path).into_iter().map(check).collect::<Result<_, _>>()?;
+        Ok(Ran { revision: self.revision(), path, existed })
+    }
+
+    /// The results of a transaction's steps.
+    pub fn results(&self, txn: &Txn, ran: Ran) -> Result<TxnResult, ReadError> {
+        let (steps, mut bytes) = (txn.steps(&ran.path), 0);
+        let result = |(at, (step, existed)): (usize, (&&Step, &u64))| {
+            let Step::Read(query) = step else { return Ok(StepResult::Existed(*existed)) };
+            let page = self.before_step(&ran, &steps, at)?.page(query)?;
             bytes += page.size();
             if bytes > MAX_RESULTS {
                 return Err(ReadError::TooLarge(format!("its reads return more than {} MiB", MAX_RESULTS >> 20)));
             }
-            Ok(StepResult::Read(Page { revision: query.revision.unwrap_or(revision), ..page }))
+            Ok(StepResult::Read(page))
         };
-        steps.iter().enumerate().map(result).collect()
+        let results = steps.iter().zip(&ran.existed).enumerate().map(result).collect::<Result<_, _>>()?;
+        Ok(TxnResult { revision: ran.revision, path: ran.path, results })
+    }
+
+    /// The keys as the step `at` of a transaction saw them. They can be read for some seconds after a compaction, until
+    /// the node deletes the events.
+    pub fn before_step<'a>(&'a self, ran: &Ran, steps: &'a [&'a Step], at: usize) -> Result<Moment<'a>, ReadError> {
+        let (oldest, newest, earlier) = match steps[at] {
+            Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
+            // A transaction changes a key only once. So after that step, the key is as at the end.
+            _ => (ran.revision.saturating_sub(ran.changes(steps).into()), ran.revision, &steps[..at]),
+        };
+        if oldest.saturating_add(1) < self.generation.engine()?.events().retired().max(self.history().complete_from) {
+            return Err(Rejection::Compacted { oldest: self.history().oldest_revision() }.into());
+        }
+        Ok(Moment { reader: self, oldest, newest, earlier })
     }
 
     fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
         let mut all = None;
-        self.scan(
-            &compare.keys,
-            None,
-            self.revision(),
-            |_| self.revision(),
-            |_, found| {
-                if *all.insert(compare.holds(Some(&found))) { Continue(()) } else { Break(()) }
-            },
-        )?;
-        Ok(all.unwrap_or_else(|| compare.holds(None)))
-    }
-
-    fn page_at(&self, query: &PageQuery, oldest: u64, revision: impl Fn(&[u8]) -> u64) -> Result<Page, ReadError> {
-        let (mut page, mut bytes) = (Page { revision: oldest, ..Page::default() }, 0);
-        self.scan(&query.keys, query.start_after.as_deref(), oldest, revision, |key, found| {
-            let found =
-                if query.keys_only { Versioned { value: Bytes::new(), content_type: None, ..found } } else { found };
-            bytes += key.len() + found.value.len();
-            page.more = page.items.len() == query.limit || (bytes > MAX_PAGE_BYTES && !page.items.is_empty());
-            if page.more {
-                return Break(());
-            }
-            page.items.push((Bytes::copy_from_slice(key), found));
-            Continue(())
+        self.moment(None)?.scan(&compare.keys, None, |_, found| {
+            if *all.insert(compare.holds(Some(&found))) { Continue(()) } else { Break(()) }
         })?;
-        Ok(page)
-    }
-
-    /// Visits keys in order, each as it was at its `revision`. None of these is before `oldest`.
-    fn scan(
-        &self,
-        keys: &Keys,
-        after: Option<&[u8]>,
-        oldest: u64,
-        revision: impl Fn(&[u8]) -> u64,
-        mut visit: impl FnMut(&[u8], Versioned) -> ControlFlow<()>,
-    ) -> Result<(), ReadError> {
-        let mut visit =
-            |key: &[u8], row| Ok(self.at(key, row, revision(key))?.is_some_and(|found| visit(key, found).is_break()));
-        if let (Keys::One(key), None) = (keys, after) {
-            return visit(key, self.snapshot.get(&rows::row(KEY, key))?).map(drop);
-        }
-        let mut present = self.snapshot.within(&rows::range(&[KEY], keys, after));
-        let deleted =
-            (self.history().last_delete > oldest).then(|| self.snapshot.within(&rows::range(&[DELETED], keys, after)));
-        let mut deleted = deleted.into_iter().flatten();
-        let (mut next, mut next_deleted) = (present.next().transpose()?, deleted.next().transpose()?);
-        loop {
-            let is_done = match (&next, &next_deleted) {
-                (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {
-                    if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
-                        next_deleted = deleted.next().transpose()?;
-                    }
-                    let is_done = visit(&name[1..], Some(Bytes::from_owner(row.clone())))?;
-                    next = present.next().transpose()?;
-                    is_done
-                }
-                (_, Some((name, row))) => {
-                    let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);
-                    let is_done = !is_old && visit(&name[1..], None)?;
-                    next_deleted = deleted.next().transpose()?;
-                    is_done
-                }
-                (_, None) => true,
-            };
-            if is_done {
-                return Ok(());
-            }
-        }
+        Ok(all.unwrap_or_else(|| compare.holds(None)))
     }
 
     /// A key at a revision, given its latest row.
@@ -272,6 +249,72 @@ impl Reader {
             events.read(address, ONE_EVENT)?.ok_or_else(|| Rejection::Compacted { oldest: events.retired() })?;
         let record = Record::parse(&bytes, address).ok_or_else(|| events.damaged(address))?;
         Ok((bytes.slice_ref(record.row), bytes.slice_ref(record.previous)))
+    }
+}
+
+impl Moment<'_> {
+    /// Its revision, unless it is in the middle of one.
+    pub fn revision(&self) -> Option<u64> {
+        (self.oldest == self.newest).then_some(self.oldest)
+    }
+
+    fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
+        let (mut page, mut bytes) = (Page { revision: self.newest, ..Page::default() }, 0);
+        self.scan(&query.keys, query.start_after.as_deref(), |key, found| {
+            let found =
+                if query.keys_only { Versioned { value: Bytes::new(), content_type: None, ..found } } else { found };
+            bytes += key.len() + found.value.len();
+            page.more = page.items.len() == query.limit || (bytes > MAX_PAGE_BYTES && !page.items.is_empty());
+            if page.more {
+                return Break(());
+            }
+            page.items.push((Bytes::copy_from_slice(key), found));
+            Continue(())
+        })?;
+        Ok(page)
+    }
+
+    /// Visits the keys after `after` in order.
+    pub fn scan(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Versioned) -> ControlFlow<()>,
+    ) -> Result<(), ReadError> {
+        let Self { reader, oldest, newest, earlier } = *self;
+        let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes(key)) { newest } else { oldest };
+        let mut visit =
+            |key: &[u8], row| Ok(reader.at(key, row, revision(key))?.is_some_and(|found| visit(key, found).is_break()));
+        if let (Keys::One(key), None) = (keys, after) {
+            return visit(key, reader.snapshot.get(&rows::row(KEY, key))?).map(drop);
+        }
+        let mut present = reader.snapshot.within(&rows::range(&[KEY], keys, after));
+        let deleted = (reader.history().last_delete > oldest)
+            .then(|| reader.snapshot.within(&rows::range(&[DELETED], keys, after)));
+        let mut deleted = deleted.into_iter().flatten();
+        let (mut next, mut next_deleted) = (present.next().transpose()?, deleted.next().transpose()?);
+        loop {
+            let is_done = match (&next, &next_deleted) {
+                (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {
+                    if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
+                        next_deleted = deleted.next().transpose()?;
+                    }
+                    let is_done = visit(&name[1..], Some(Bytes::from_owner(row.clone())))?;
+                    next = present.next().transpose()?;
+                    is_done
+                }
+                (_, Some((name, row))) => {
+                    let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);
+                    let is_done = !is_old && visit(&name[1..], None)?;
+                    next_deleted = deleted.next().transpose()?;
+                    is_done
+                }
+                (_, None) => true,
+            };
+            if is_done {
+                return Ok(());
+            }
+        }
     }
 }
 

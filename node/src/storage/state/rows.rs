@@ -9,6 +9,7 @@
 //! m applied                    the applied position (postcard)
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as replication encodes it
+//! m users                      all users and roles (postcard)
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
 //! s <u128 session> <u64 n>     settled below, stamp, outcomes of the writes 32 n to 32 n + 31 (postcard)
 //! t <u64 stamp> <idem. key>    empty: finds old idempotency keys. The stamp is that of the write
@@ -43,6 +44,8 @@ pub(super) const DELETED: u8 = b'x';
 pub(in crate::storage) const APPLIED: &[u8] = b"mapplied";
 /// The row of the ring's layout.
 pub(super) const LAYOUT: &[u8] = b"mlayout";
+/// The row of the users and roles.
+pub(in crate::storage) const USERS: &[u8] = b"musers";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 

@@ -7,9 +7,11 @@
 use std::io;
 use std::time::Duration;
 
+use muster_client::http::Credentials;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::socket::{self, Socket};
 
 /// 64 KiB: the head of an answer is a few hundred bytes.
 const LONGEST_HEAD: usize = 64 << 10;
@@ -19,9 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection without a request under way.
-#[derive(Debug)]
 pub(super) struct Connection {
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     buffer: Vec<u8>,
 }
 
@@ -34,9 +35,8 @@ pub(super) struct Answer {
 }
 
 impl Connection {
-    pub(super) async fn open(address: &str) -> io::Result<Self> {
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-        stream.set_nodelay(true)?;
+    pub(super) async fn open(url: &str, credentials: &Credentials) -> io::Result<Self> {
+        let stream = timeout(CONNECT_TIMEOUT, socket::open(url, credentials, "http/1.1")).await??;
         Ok(Self { stream, buffer: Vec::with_capacity(4096) })
     }
 
@@ -47,6 +47,7 @@ impl Connection {
 
     async fn exchange_unbounded(&mut self, request: &[u8]) -> io::Result<Answer> {
         self.stream.write_all(request).await?;
+        self.stream.flush().await?;
         self.buffer.clear();
         let head = loop {
             if self.stream.read_buf(&mut self.buffer).await? == 0 {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use muster_client::api::session::{PARAMETER, Session, Ticket};
 use muster_client::api::{ErrorBody, ErrorCode};
+use muster_client::http::Credentials;
 
 use super::connection::{Answer, Connection};
 use super::{Consistency, Mix};
@@ -27,8 +28,11 @@ const WRITE_EVERY: u64 = 5;
 pub(super) struct Plan {
     /// The address for writes and linearizable reads, if the leader can be reached.
     pub(super) leader: Option<String>,
-    /// `host:port` of all nodes that can be reached; never empty.
+    /// The URLs of all nodes that can be reached; never empty.
     pub(super) nodes: Vec<String>,
+    pub(super) credentials: Credentials,
+    /// The header lines that every request has.
+    pub(super) headers: String,
     pub(super) keys: usize,
     pub(super) value: Vec<u8>,
     pub(super) mix: Mix,
@@ -78,7 +82,7 @@ impl Plan {
         if let Some(ticket) = &ticket {
             let _ = write!(request, "?{PARAMETER}={}&timeout=1800ms", ticket.id());
         }
-        let _ = write!(request, " HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", self.value.len());
+        let _ = write!(request, " HTTP/1.1\r\n{}Content-Length: {}\r\n\r\n", self.headers, self.value.len());
         request.extend_from_slice(&self.value);
         ticket
     }
@@ -89,7 +93,7 @@ impl Plan {
             Consistency::Local => "",
             Consistency::Linearizable => "?consistency=linearizable",
         };
-        let _ = write!(request, "GET /kv/muster-bench%2F{key:08}{query} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        let _ = write!(request, "GET /kv/muster-bench%2F{key:08}{query} HTTP/1.1\r\n{}\r\n", self.headers);
     }
 }
 
@@ -121,8 +125,11 @@ impl Line {
             Some(connection) => connection,
             None => {
                 let address = plan.address(self.to_leader, self.worker, self.attempt);
-                self.connection
-                    .insert(Connection::open(address).await.map_err(|error| format!("connect: {}", kind(&error)))?)
+                self.connection.insert(
+                    Connection::open(address, &plan.credentials)
+                        .await
+                        .map_err(|error| format!("connect: {}", kind(&error)))?,
+                )
             }
         };
         let sent = Instant::now();
@@ -246,6 +253,8 @@ mod tests {
     fn plan() -> Plan {
         Plan {
             leader: Some("l:1".to_owned()),
+            credentials: Credentials::default(),
+            headers: "Host: localhost\r\n".to_owned(),
             nodes: vec!["a:1".to_owned(), "b:1".to_owned()],
             keys: 10,
             value: b"xy".to_vec(),

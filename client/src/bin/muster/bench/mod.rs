@@ -16,6 +16,7 @@ use muster_client::Client;
 use muster_client::api::quantity::{Size, Span};
 use muster_client::api::session::Session;
 use muster_client::flags::count;
+use muster_client::http::Credentials;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -92,7 +93,7 @@ pub(crate) enum Consistency {
 }
 
 impl Bench {
-    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, credentials: &Credentials, format: Format) -> Result<(), Failure> {
         if self.value_size.0 > LARGEST {
             return Err(Failure::new(
                 Status::Usage,
@@ -102,7 +103,7 @@ impl Bench {
         if self.duration.0.is_zero() {
             return Err(Failure::new(Status::Usage, "invalid --duration 0s: write at least 1ms"));
         }
-        let mut plan = self.plan(client).await?;
+        let mut plan = self.plan(client, credentials).await?;
         if self.mix != Mix::Write {
             fill(&Arc::new(plan.clone()), format).await?;
         }
@@ -140,10 +141,13 @@ impl Bench {
     }
 
     /// Finds the nodes that can be reached from here.
-    async fn plan(&self, client: &Client) -> Result<Plan, Failure> {
+    async fn plan(&self, client: &Client, credentials: &Credentials) -> Result<Plan, Failure> {
         client.members().await?;
         let views = survey(client, []).await;
-        let reached = views.iter().filter_map(|view| Some((view.address.clone(), view.status.as_ref().ok()?)));
+        let scheme = credentials.scheme(client.endpoints().first().map(String::as_str));
+        let login = credentials.login.as_ref().map(|login| format!("Authorization: {}\r\n", login.authorization()));
+        let reached =
+            views.iter().filter_map(|view| Some((format!("{scheme}://{}", view.address), view.status.as_ref().ok()?)));
         let reached: Vec<_> = reached.filter(|(_, status)| status.cluster_id.is_some()).collect();
         if reached.is_empty() {
             return Err(Failure::new(Status::NoNode, "no node with a cluster can be reached; see `muster doctor`"));
@@ -152,6 +156,8 @@ impl Bench {
         Ok(Plan {
             leader: leader.map(|(address, _)| address.clone()),
             nodes: reached.iter().map(|(address, _)| address.clone()).collect(),
+            credentials: credentials.clone(),
+            headers: format!("Host: localhost\r\n{}", login.unwrap_or_default()),
             keys: self.keys.get(),
             value: vec![b'x'; usize::try_from(self.value_size.0).unwrap_or(usize::MAX)],
             mix: self.mix,

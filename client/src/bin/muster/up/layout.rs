@@ -112,7 +112,7 @@ pub(super) fn nodes_in(dir: &Path) -> u8 {
 }
 
 /// Finds a program in this one's folder or on the `PATH`.
-fn program(name: &str) -> Result<PathBuf, Failure> {
+pub(crate) fn program(name: &str) -> Result<PathBuf, Failure> {
     let beside = std::env::current_exe().ok().and_then(|this| this.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = beside.into_iter().chain(std::env::split_paths(&path));

@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 use layout::Layout;
+pub(crate) use layout::program;
 pub(crate) use process::Tied;
 use process::{Child, Ended};
 

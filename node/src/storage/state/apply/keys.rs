@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::Applier;
-use crate::kv::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn};
+use crate::kv::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn, Versioned};
 use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
@@ -175,6 +175,18 @@ impl Applier<'_> {
         };
         self.record(false, &put.key, &row, previous.as_deref().unwrap_or_default());
         self.set(rows::row(KEY, &put.key), Some(row));
+        Ok(())
+    }
+
+    /// Sets a key with all its numbers, or removes it.
+    pub(super) fn load_key(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
+        let before = self.row(key)?.and_then(|(_, head)| head.lease);
+        self.move_key(key, before, found.as_ref().and_then(|found| found.lease))?;
+        let row = found.map(|Versioned { value, content_type, create_revision, modify_revision, version, lease }| {
+            let head = Head { create: create_revision, modify: modify_revision, version, lease, address: None };
+            rows::encode_value(head, content_type.as_deref(), &value)
+        });
+        self.set(rows::row(KEY, key), row);
         Ok(())
     }
 

@@ -21,11 +21,13 @@ use serde::de::DeserializeOwned;
 
 use super::event_log::Start;
 use super::generation::Generation;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part};
+use super::rows::{self, APPLIED, Applied, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS};
 use super::sessions::Sessions;
 use super::{Change, Entry, State, StateError};
+use crate::backup::Item;
 use crate::kv::lessor::Timer;
-use crate::kv::{ClusterOperation, Command, LeaseId, Outcome, Write};
+use crate::kv::users::Users;
+use crate::kv::{ClusterOperation, Command, LeaseId, Outcome, Rejection, Write};
 use crate::storage::Position;
 
 /// 1 MiB: a larger batch is committed before the next entry. That bounds memory.
@@ -115,7 +117,22 @@ impl<'a> Applier<'a> {
         Ok(outcomes)
     }
 
-    /// Commits the applied entries, so that readers see them. Returns whether the configuration or the layout changed.
+    /// Adds an item of a backup. It makes no event.
+    pub(super) fn load(&mut self, item: Item) -> Result<(), StateError> {
+        if self.batch.size() > BATCH_BYTES {
+            self.commit()?;
+        }
+        match item {
+            Item::Setting(name, value) => self.set(rows::row(CONFIGURATION, name), Some(value.into())),
+            Item::Users(users) => self.set(USERS.to_vec(), Some(encode(&users)?)),
+            Item::Lease { id, ttl_ms, is_of_a_key } => drop(self.grant(Some(id), ttl_ms, is_of_a_key)?),
+            Item::Key(key, found) => self.load_key(&key, found)?,
+            Item::End => {}
+        }
+        Ok(())
+    }
+
+    /// Commits the applied entries, so that readers see them. Returns whether the configuration, the layout or the users changed.
     pub(super) fn commit(&mut self) -> Result<bool, StateError> {
         #[cfg(test)]
         if let Some(left) = &mut self.progress.crash_after {
@@ -220,6 +237,15 @@ impl<'a> Applier<'a> {
             }
             ClusterOperation::Expire { term, seen, leases } => self.expire(*term, *seen, leases)?,
             ClusterOperation::Renew(lease) => return self.renew(*lease),
+            ClusterOperation::ChangeUsers(changes) => {
+                match self.get_decoded::<Users>(USERS)?.unwrap_or_default().changed(changes) {
+                    Ok(users) => {
+                        self.set(USERS.to_vec(), Some(encode(&users)?));
+                        self.configured = true;
+                    }
+                    Err(error) => return Ok(Outcome::Rejected(Rejection::Users(error))),
+                }
+            }
         }
         Ok(Outcome::Configured)
     }

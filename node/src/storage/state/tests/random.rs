@@ -191,7 +191,8 @@ impl Run {
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
             let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any(&is_lost) {
-                let results = self.state.reader().unwrap().results(&txn.steps(path), existed, *revision).unwrap();
+                let ran = crate::kv::Ran { revision: *revision, path: path.clone(), existed: existed.clone() };
+                let results = self.state.reader().unwrap().results(txn, ran).unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }
                 };

@@ -1,0 +1,158 @@
+//! How a client proves who it is, and which servers it trusts.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use reqwest::header::HeaderValue;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+
+use super::error::Error;
+use crate::tls::{self, FileError, Renewing};
+
+/// The credentials of a client. By default it has none, and trusts the authorities of the system.
+///
+/// The files are in PEM format. New connections use their present content.
+#[derive(Debug, Clone, Default)]
+pub struct Credentials {
+    /// The authorities that may sign the certificates of servers, in place of the system's.
+    pub ca: Option<PathBuf>,
+    /// This client's certificate and its private key. Without a [`Login`], the certificate's common name is the user.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// The user. Only nodes get it.
+    pub login: Option<Login>,
+    /// The file with the token that registries ask for. Only registries get it.
+    pub registry_token: Option<PathBuf>,
+}
+
+/// The proof of a user.
+#[derive(Clone)]
+pub enum Login {
+    /// The name and the password.
+    Password(String, String),
+    /// A token from [`Client::login`](super::Client::login).
+    Token(String),
+}
+
+impl Credentials {
+    /// The settings of TLS.
+    ///
+    /// # Errors
+    /// When a file cannot be used.
+    pub fn tls(&self) -> Result<ClientConfig, FileError> {
+        let authorities = self.ca.clone().map(|path| {
+            Renewing::new(vec![path.clone()], move || {
+                verifier(tls::authorities(&path)?).map_err(|e| FileError::of(&path, e))
+            })
+        });
+        let verifier = Verifier(authorities.transpose()?, tls::provider().signature_verification_algorithms);
+        let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+        let builder = builder.map_err(|error| FileError(error.to_string()))?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let Some((cert, key)) = self.identity.clone() else { return Ok(builder.with_no_client_auth()) };
+        let identity = Renewing::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?;
+        Ok(builder.with_client_cert_resolver(Arc::new(identity)))
+    }
+
+    /// The scheme of addresses without one. It is that of the `first` address if that has one.
+    pub fn scheme(&self, first: Option<&str>) -> &'static str {
+        match first.and_then(|url| url.split_once("://")) {
+            Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => "https",
+            None if self.ca.is_some() || self.identity.is_some() => "https",
+            _ => "http",
+        }
+    }
+}
+
+impl Login {
+    /// The value of the header `Authorization`.
+    pub fn authorization(&self) -> String {
+        match self {
+            Self::Password(name, password) => format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))),
+            Self::Token(token) => format!("Bearer {token}"),
+        }
+    }
+
+    pub(super) fn header(&self) -> Result<HeaderValue, Error> {
+        let invalid = |_| Error::Invalid("the token has characters that no token has".to_owned());
+        let mut header = HeaderValue::try_from(self.authorization()).map_err(invalid)?;
+        header.set_sensitive(true);
+        Ok(header)
+    }
+}
+
+/// Shows no secret.
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Login")
+    }
+}
+
+impl ResolvesClientCert for Renewing<CertifiedKey> {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+fn verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rustls::Error> {
+    let none = |_| rustls::Error::General("no authority is trusted; name one with --ca".to_owned());
+    WebPkiServerVerifier::builder_with_provider(roots, tls::provider()).build().map_err(none)
+}
+
+/// The system's authorities. They are read for the first connection that needs them, because that takes milliseconds.
+static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = LazyLock::new(|| {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    verifier(Arc::new(roots))
+});
+
+/// The usual verification of rustls, with authorities that may change.
+#[derive(Debug)]
+struct Verifier(Option<Renewing<Arc<WebPkiServerVerifier>>>, WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let verifier = self.0.as_ref().map_or_else(|| SYSTEM.clone(), |given| Ok((*given.current()).clone()))?;
+        verifier.verify_server_cert(certificate, chain, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.1)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.1)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.1.supported_schemes()
+    }
+}

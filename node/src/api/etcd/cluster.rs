@@ -1,0 +1,192 @@
+//! The services `Cluster`, `Maintenance` and `Health`.
+
+use std::borrow::Cow;
+use std::ops::ControlFlow::Continue;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use muster_client::api::cluster::{self, MemberState, Role};
+use muster_etcd::messages::{
+    Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
+    HashRequest, HashResponse, HealthRequest, HealthResponse, Member, MemberListRequest, MemberRequest,
+    MembersResponse, MoveLeaderRequest, ServingStatus, SnapshotResponse, StatusResponse,
+};
+use muster_etcd::{Code, Status};
+use tokio::time::{Instant, sleep};
+
+use super::{Call, Reply, VERSION, short};
+use crate::api::gate::Level;
+use crate::kv::{Freshness, Keys};
+use crate::storage::state::Reader;
+
+/// The answer to `MemberAdd` and `MemberUpdate`.
+pub(super) const MEMBERS_JOIN: Status = Status {
+    code: Code::FailedPrecondition,
+    message: Cow::Borrowed(
+        "Muster's nodes join and announce their addresses by themselves; start the node with --join or --registry-address",
+    ),
+};
+/// A hash reads all keys.
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a watch of the health looks at it.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// `MemberList`: the voters and the learners.
+pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
+    if request.linearizable {
+        call.app.keyspace.linearize(Instant::now() + call.timeout).await?;
+    }
+    let url =
+        |scheme: &str, address: String| Vec::from_iter((!address.is_empty()).then(|| format!("{scheme}://{address}")));
+    let member = |member: cluster::Member| Member {
+        id: short(member.id),
+        name: member.name,
+        peer_urls: url("http", member.peer),
+        client_urls: url(call.app.etcd.scheme, member.http),
+        is_learner: member.role == Some(Role::Learner),
+    };
+    Ok(MembersResponse { header: call.header(0), members: replicas(call).map(member).collect() })
+}
+
+/// `MemberRemove`.
+pub(super) async fn remove(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
+    let (member, admin) = (replica(call, request.id).ok_or(Status::NO_MEMBER)?, &call.app.admin);
+    let removed = match member.state {
+        MemberState::Alive => admin.leave(member.id, call.timeout).await,
+        _ => admin.remove(member.id, call.timeout).await,
+    };
+    call.caller.audit(format_args!("remove the member {}", member.id), removed)?;
+    let mut response = members(call, MemberListRequest::default()).await?;
+    // This node may not have applied the change yet.
+    response.members.retain(|member| member.id != request.id);
+    Ok(response)
+}
+
+/// `MemberPromote`.
+pub(super) async fn promote(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
+    let why = "Muster promotes learners by itself while it has fewer voters than `muster config voters` says";
+    Err(match replica(call, request.id).ok_or(Status::NO_MEMBER)?.role {
+        Some(Role::Learner) => Status::new(Code::FailedPrecondition, why),
+        _ => Status::NOT_A_LEARNER,
+    })
+}
+
+/// `MoveLeader`. Every node accepts it.
+pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<Done, Status> {
+    let to =
+        replica(call, request.target_id).filter(|to| to.role != Some(Role::Learner)).ok_or(Status::BAD_TRANSFEREE)?;
+    let moved = call.app.admin.transfer(Some(to.id), call.timeout).await;
+    call.caller.audit(format_args!("transfer the leadership to {}", to.id), moved)?;
+    Ok(call.done())
+}
+
+fn replicas(call: &Call) -> impl Iterator<Item = cluster::Member> {
+    call.app.admin.members().members.into_iter().filter(|member| member.role.is_some())
+}
+
+fn replica(call: &Call, id: u64) -> Option<cluster::Member> {
+    replicas(call).find(|member| short(member.id) == id)
+}
+
+/// `Alarm`. A node has the alarm `NOSPACE` while its disk is full, and clears it by itself.
+pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+    call.app.gate.allow(&call.caller, if request.action == AlarmAction::GET { Level::User } else { Level::Root })?;
+    if request.action == AlarmAction::ACTIVATE {
+        return Err(Status::new(Code::FailedPrecondition, "Muster raises and clears its alarms by itself"));
+    }
+    let status = call.app.admin.status();
+    let is_raised = status.disk.full && request.action == AlarmAction::GET && request.alarm != AlarmType::CORRUPT;
+    let alarms = is_raised.then(|| Alarm { member_id: short(status.id), alarm: AlarmType::NOSPACE });
+    Ok(AlarmResponse { header: call.now(), alarms: alarms.into_iter().collect() })
+}
+
+/// `Status`.
+pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
+    let status = call.app.admin.status();
+    let size = (status.disk.state_bytes + status.disk.history_bytes).max(1) as i64;
+    let full = status.disk.full.then(|| format!("memberID:{} alarm:NOSPACE ", short(status.id)));
+    Ok(StatusResponse {
+        header: call.now(),
+        version: VERSION.to_owned(),
+        db_size: size,
+        leader: status.leader.map_or(0, short),
+        raft_index: status.committed_index,
+        raft_term: status.term,
+        raft_applied_index: status.applied_index,
+        errors: status.leader.is_none().then(|| Status::NO_LEADER.message.into()).into_iter().chain(full).collect(),
+        db_size_in_use: size,
+        is_learner: status.role == Some(Role::Learner),
+        storage_version: VERSION.to_owned(),
+        db_size_quota: size.saturating_add_unsigned(status.disk.free_bytes),
+        downgrade_info: Some(Empty {}),
+    })
+}
+
+/// `Hash` and `HashKV`: a checksum of the keys at a revision, which is the same on all nodes.
+pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashResponse, Status> {
+    let revision = (request.revision > 0).then_some(request.revision as u64);
+    let hash = move |reader: &Reader| {
+        let mut hasher = crc32fast::Hasher::new();
+        reader.moment(revision)?.scan(&Keys::ALL, None, |key, found| {
+            hasher.update(&postcard::to_stdvec(&(key, found)).unwrap_or_default());
+            Continue(())
+        })?;
+        Ok(hasher.finalize())
+    };
+    let reading = call.app.keyspace.read(revision, Freshness::default(), HASH_TIMEOUT, hash).await?;
+    Ok(HashResponse {
+        header: call.header(reading.revision),
+        hash: reading.data,
+        compact_revision: call.app.keyspace.history().map_or(0, |history| history.floor as i64),
+        hash_revision: revision.unwrap_or(reading.revision) as i64,
+    })
+}
+
+/// `Snapshot`: a backup, which `muster restore` reads.
+pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
+    let (revision, pieces) = call.caller.audit("make a backup", call.app.admin.backup(call.timeout).await)?;
+    let header = call.header(revision);
+    let response =
+        move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };
+    Ok(call.many(pieces.map(move |piece| Ok(response(piece?)))))
+}
+
+/// `Downgrade`.
+pub(super) async fn downgrade(_: &Call, request: DowngradeRequest) -> Result<Done, Status> {
+    Err(match request.action {
+        DowngradeAction::CANCEL => Status::NO_DOWNGRADE,
+        _ => Status::new(
+            Code::FailedPrecondition,
+            "this is Muster, which cannot become a release of etcd; see its changelog for downgrades",
+        ),
+    })
+}
+
+/// `grpc.health.v1.Health/Check`, which says the same as `/readyz`.
+pub(super) async fn health(call: &Call, request: HealthRequest) -> Result<HealthResponse, Status> {
+    match serving(call, &request) {
+        ServingStatus::SERVICE_UNKNOWN => Err(Status::new(Code::NotFound, "unknown service")),
+        status => Ok(HealthResponse { status }),
+    }
+}
+
+/// `grpc.health.v1.Health/Watch`.
+pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<Reply, Status> {
+    Ok(call.many(stream::unfold((call.clone(), request, None), async |(call, request, reported)| {
+        loop {
+            let status = serving(&call, &request);
+            if reported != Some(status) {
+                return Some((Ok(HealthResponse { status }), (call, request, Some(status))));
+            }
+            sleep(LOOK).await;
+        }
+    })))
+}
+
+fn serving(call: &Call, request: &HealthRequest) -> i32 {
+    match request.service.is_empty() {
+        false => ServingStatus::SERVICE_UNKNOWN,
+        true if call.app.admin.health_checks().values().all(|check| check.ok) => ServingStatus::SERVING,
+        true => ServingStatus::NOT_SERVING,
+    }
+}

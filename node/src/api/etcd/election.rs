@@ -1,0 +1,157 @@
+//! The services `Lock` and `Election`. Both are [locks](crate::kv::LockName), and the holder of the lock is the leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use muster_client::api::users::{Access, Space};
+use muster_etcd::messages::{
+    CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
+    LeaderRequest, LeaderResponse, LockResponse, ProclaimRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
+    TxnRequest, TxnResponse, UnlockRequest, prefix_end,
+};
+use muster_etcd::{Code, Status};
+
+use super::{Call, LONGEST_WAIT, Reply, kv, lease, range};
+use crate::kv::{Condition, Freshness, Holder, Keys, LockLease, LockName, Operation};
+
+/// A client without a lease gets one of a minute, as in etcd.
+const DEFAULT_TTL: Duration = Duration::from_secs(60);
+/// Ten years. The client ends the wait by leaving.
+const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+
+/// `Lock`.
+pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
+    let holder = acquire(call, &CampaignRequest { value: Bytes::new(), ..request }).await?;
+    Ok(LockResponse { header: call.now(), key: holder.key })
+}
+
+/// `Unlock`.
+pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
+    Ok(Done { header: kv::delete(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?.header })
+}
+
+/// `Campaign`.
+pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    let Holder { token, lease, key, value } = acquire(call, &request).await?;
+    let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
+    if value != request.value {
+        proclaim(call, ProclaimRequest { leader: leader.clone(), value: request.value }).await?;
+    }
+    Ok(CampaignResponse { header: call.now(), leader })
+}
+
+/// `Proclaim`.
+pub(super) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+    let put = |leader: LeaderKey| {
+        PutRequest { key: leader.key, value: request.value, lease: leader.lease, ..Default::default() }.into()
+    };
+    let response = as_leader(call, request.leader, put).await?;
+    response
+        .succeeded
+        .then_some(Done { header: response.header })
+        .ok_or(Status::new(Code::Unknown, "election: not leader"))
+}
+
+/// `Resign`.
+pub(super) async fn resign(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+    let delete = |leader: LeaderKey| DeleteRangeRequest { key: leader.key, ..Default::default() }.into();
+    Ok(Done { header: as_leader(call, request.leader, delete).await?.header })
+}
+
+/// `Leader`.
+pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let response = first(call, &LockName::of_etcd(&request.name), 0).await?;
+    response.kv.is_some().then_some(response).ok_or(Status::new(Code::Unknown, "election: no leader"))
+}
+
+/// `Observe`: each leader, and each value that it proclaims.
+pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
+    let (call, name) = (Call { timeout: LONGEST_WAIT, ..call.clone() }, LockName::of_etcd(&request.name));
+    let present = first(&call, &name, 0).await?;
+    let from = present.header.as_ref().map(|header| header.revision as u64 + 1);
+    let watcher =
+        call.app.keyspace.watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout).await?;
+    // Each change of the queue may change the leader, so the node reads the leader at each of these revisions.
+    let (revisions, reported) = (std::collections::BTreeSet::from_iter(from.map(|from| from - 1)), None::<KeyValue>);
+    let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
+        let (call, name, mut watcher, mut revisions, reported) = state;
+        loop {
+            let Some(revision) = revisions.pop_first() else {
+                revisions.extend(watcher.next().await?.iter().map(|event| event.at.revision));
+                continue;
+            };
+            let kv = first(&call, &name, revision as i64).await?.kv;
+            if kv.is_some() && kv != reported {
+                let response = LeaderResponse { header: call.header(revision), kv: kv.clone() };
+                return Ok(Some((response, (call, name, watcher, revisions, kv))));
+            }
+        }
+    });
+    Ok(call.many(leaders))
+}
+
+/// The oldest key of a lock at a revision; 0: now.
+async fn first(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
+    let (key, range_end, serializable) = (name.prefix.clone(), prefix_end(&name.prefix), revision > 0);
+    let oldest = RangeRequest {
+        key,
+        range_end,
+        revision,
+        serializable,
+        limit: 1,
+        sort_target: SortTarget::CREATE,
+        ..Default::default()
+    };
+    let mut response = range::short(call, oldest).await?;
+    Ok(LeaderResponse { header: response.header, kv: response.kvs.pop() })
+}
+
+/// Runs an operation if the leader's key is still the same.
+async fn as_leader(
+    call: &Call,
+    leader: Option<LeaderKey>,
+    operation: impl FnOnce(LeaderKey) -> RequestOp,
+) -> Result<TxnResponse, Status> {
+    let leader = leader.ok_or(Status::new(Code::Unknown, r#""leader" field must be provided"#))?;
+    let same = Compare {
+        key: leader.key.clone(),
+        target: CompareTarget::CREATE,
+        create_revision: leader.rev,
+        ..Default::default()
+    };
+    kv::txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() }).await
+}
+
+async fn acquire(call: &Call, request: &CampaignRequest) -> Result<Holder, Status> {
+    let (name, given) = (LockName::of_etcd(&request.name), lease::id(request.lease));
+    // The key of a client must not be too long.
+    range::keys(&[&name.prefix, &[0; 16][..]].concat().into(), &Bytes::new())?;
+    let (gate, keyspace) = (&call.app.gate, &call.app.keyspace);
+    gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()))?;
+    gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
+    let _aside = call.app.admission.await_others()?;
+    let mut waiter = Waiter { call, key: given.map(|lease| name.key(lease)) };
+    let lease = (given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given), request.value.clone());
+    let locked = keyspace.lock(&name, lease, FOR_EVER, std::future::pending(), LONGEST_WAIT).await;
+    // After an error, the client asks again with the same lease, and finds its key.
+    waiter.key = None;
+    locked?.ok_or(Status::TIMEOUT)
+}
+
+/// Deletes the key of a client that leaves while it waits. Its lease may live on, and the key would block the lock.
+struct Waiter<'a> {
+    call: &'a Call,
+    key: Option<Bytes>,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        if let (Some(key), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current()) {
+            let keyspace = self.call.app.keyspace.clone();
+            runtime.spawn(async move {
+                keyspace.write(Operation::Delete(key, Condition::Always), None, LONGEST_WAIT).await
+            });
+        }
+    }
+}

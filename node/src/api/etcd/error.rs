@@ -1,0 +1,122 @@
+//! Gives each error the code and the text that etcd's clients know.
+
+use muster_etcd::{Code, Status};
+
+use crate::api::admin::AdminError;
+use crate::api::admission::Overloaded;
+use crate::api::gate::Denial;
+use crate::kv::txn::TxnError;
+use crate::kv::users::UserError;
+use crate::kv::{ReadError, Rejection, WriteError};
+
+pub(in crate::api) fn unknown_method(path: &str) -> Status {
+    Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))
+}
+
+impl From<Overloaded> for Status {
+    fn from(_: Overloaded) -> Self {
+        Self::OVERLOADED
+    }
+}
+
+impl From<Denial> for Status {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Anonymous => Self::EMPTY_USER,
+            Denial::Unproven => Self::INVALID_TOKEN,
+            Denial::Forbidden(_) => Self::DENIED,
+            Denial::Invalid(why) => Self::new(Code::InvalidArgument, why),
+            Denial::Overloaded => Self::OVERLOADED,
+            Denial::Read(error) => error.into(),
+        }
+    }
+}
+
+impl From<TxnError> for Status {
+    fn from(error: TxnError) -> Self {
+        match error {
+            TxnError::TooMany => Self::TOO_MANY_OPERATIONS,
+            TxnError::Duplicate(_) => Self::DUPLICATE_KEY,
+        }
+    }
+}
+
+impl From<UserError> for Status {
+    fn from(error: UserError) -> Self {
+        match error {
+            UserError::NoUser => Self::NO_USER,
+            UserError::UserExists => Self::USER_EXISTS,
+            UserError::NoRole => Self::NO_ROLE,
+            UserError::RoleExists => Self::ROLE_EXISTS,
+            UserError::RoleNotGranted => Self::ROLE_NOT_GRANTED,
+            UserError::PermissionNotGranted => Self::PERMISSION_NOT_GRANTED,
+            UserError::NoRootUser => Self::NO_ROOT_USER,
+            UserError::NoRootRole => Self::NO_ROOT_ROLE,
+            UserError::NoKeys | UserError::RootMustStay => Self::INVALID_AUTH_CHANGE,
+            UserError::InvalidName | UserError::TooMany => Self::new(Code::InvalidArgument, error.to_string()),
+        }
+    }
+}
+
+impl From<Rejection> for Status {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::NoLease(_) => Self::NO_LEASE,
+            Rejection::LeaseExists(_) => Self::LEASE_EXISTS,
+            Rejection::NoKey => Self::NO_KEY,
+            Rejection::Compacted { .. } => Self::COMPACTED,
+            Rejection::Future { .. } => Self::FUTURE,
+            Rejection::TooManyKeys | Rejection::LeaseOfAKey(_) => {
+                Self::new(Code::FailedPrecondition, rejection.to_string())
+            }
+            Rejection::Users(error) => error.into(),
+        }
+    }
+}
+
+impl From<ReadError> for Status {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::TooLarge(why) => Self::new(Code::ResourceExhausted, why),
+            ReadError::Overloaded => Self::OVERLOADED,
+            ReadError::NoLeader(_) => Self::NO_LEADER,
+            ReadError::TooStale(_) => Self::TIMEOUT,
+            ReadError::NotReady(why) => Self::new(Code::Unavailable, why),
+            ReadError::Storage(cause) => {
+                log::error!("{cause}");
+                Self::new(Code::Unavailable, "this node failed, and its log says why; another node may answer")
+            }
+        }
+    }
+}
+
+impl From<WriteError> for Status {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Rejected(rejection) => rejection.into(),
+            WriteError::Read(error) | WriteError::NoResults(_, error @ ReadError::Storage(_)) => error.into(),
+            WriteError::NoLeader(_) => Self::NO_LEADER,
+            WriteError::Unknown => Self::TIMEOUT,
+            WriteError::Overloaded => Self::OVERLOADED,
+            WriteError::DiskFull(_) => Self::NO_SPACE,
+            WriteError::NotReady(_) => Self::new(Code::Unavailable, error.to_string()),
+            WriteError::NoResults(..)
+            | WriteError::ConditionFailed { .. }
+            | WriteError::IdempotencyMismatch
+            | WriteError::UnknownSession => Self::new(Code::Unknown, error.to_string()),
+        }
+    }
+}
+
+impl From<AdminError> for Status {
+    fn from(error: AdminError) -> Self {
+        match error {
+            AdminError::NotFound(_) => Self::NO_MEMBER,
+            AdminError::Invalid(why) | AdminError::Conflict(why) => Self::new(Code::FailedPrecondition, why),
+            AdminError::NoLeader(_) => Self::NO_LEADER,
+            AdminError::Timeout(why) | AdminError::NotReady(why) => Self::new(Code::Unavailable, why),
+            AdminError::Write(error) => error.into(),
+        }
+    }
+}

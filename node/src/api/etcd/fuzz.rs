@@ -1,0 +1,66 @@
+//! The fuzz targets for requests of etcd's API, and for passwords and tokens; see `crate::fuzz`.
+
+use bytes::Bytes;
+use muster_etcd::grpc::{self, Deframer};
+use muster_etcd::json::Json;
+use muster_etcd::messages::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RoleGrantPermissionRequest, TxnRequest, WatchRequest,
+};
+
+use super::{Codec, kv, permission};
+use crate::api::login::{self, Logins};
+use crate::kv::users::{Secrets, UserChange, Users};
+
+/// The data of a stream, in pieces, and the same bytes as JSON.
+pub(crate) fn request(bytes: &[u8]) {
+    let mut deframer = Deframer::default();
+    for piece in bytes.chunks(7) {
+        deframer.push(piece);
+        while let Ok(Some(message)) = deframer.poll(1 << 10) {
+            message_of(Codec::Grpc, message);
+        }
+    }
+    message_of(Codec::Json, Bytes::copy_from_slice(bytes));
+    let _ = grpc::timeout(bytes);
+}
+
+fn message_of(codec: Codec, bytes: Bytes) {
+    let _ = codec.decode::<WatchRequest>(bytes.clone());
+    let _ =
+        codec.decode::<RoleGrantPermissionRequest>(bytes.clone()).map(|request| request.perm.as_ref().map(permission));
+    let Ok(request) = codec.decode::<TxnRequest>(bytes) else { return };
+    assert_eq!(grpc::decode(grpc::frame(&request).slice(5..)).as_ref(), Ok(&request));
+    assert_eq!(Codec::Json.decode(request.to_json().into()).as_ref(), Ok(&request));
+    // Every replica must decode the same transaction from the log.
+    if let Ok((txn, _)) = kv::checked(request) {
+        assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&txn).unwrap()), Ok(txn));
+    }
+}
+
+pub(crate) fn request_samples() -> Vec<Vec<u8>> {
+    let (key, range_end) = (Bytes::from("a"), Bytes::from("c"));
+    let range =
+        RangeRequest { key: key.clone(), range_end: range_end.clone(), limit: 2, sort_target: 3, ..Default::default() };
+    let put = PutRequest { key: key.clone(), value: "1".into(), lease: 7, prev_kv: true, ..Default::default() };
+    let compare = vec![Compare { key: key.clone(), target: 2, mod_revision: 9, ..Default::default() }];
+    let inner = TxnRequest { compare, success: vec![put.into(), range.into()], failure: Vec::new() };
+    let delete = DeleteRangeRequest { key, range_end, prev_kv: true };
+    let outer = TxnRequest { compare: Vec::new(), success: vec![inner.clone().into()], failure: vec![delete.into()] };
+    assert!(kv::checked(outer.clone()).is_ok());
+    vec![grpc::frame(&inner).into(), grpc::frame(&outer).into(), inner.to_json(), outer.to_json(), b"500m".into()]
+}
+
+/// The header `Authorization`. No mutation of a token is valid without the secret that signed it.
+pub(crate) fn proof(bytes: &[u8]) {
+    let user = UserChange::AddUser("alice".to_owned(), Secrets { hash: None, signer: [7; 32] });
+    assert!(Logins::new().check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none());
+    let _ = (login::basic(bytes), login::given_hash(&String::from_utf8_lossy(bytes)));
+}
+
+pub(crate) fn proof_samples() -> Vec<Vec<u8>> {
+    let hash = "JDJhJDEwJE45cW84dUxPaWNrZ3gyWk1SWm9NeWVJalpBZ2NmbDdwOTJsZEd4YWQ2OExKWmRMMTdsaFd5";
+    assert!(login::given_hash(hash).is_ok());
+    ["Basic YWxpY2U6c2VjcmV0", "Bearer AAAA_____wBhbGljZQ.AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA", hash]
+        .map(Vec::from)
+        .to_vec()
+}

@@ -1,0 +1,255 @@
+//! `Put`, `DeleteRange`, `Txn` and `Compact`. A put or a delete that returns old values runs as a transaction.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use muster_client::api::txn::{MAX_OPERATIONS, Relation};
+use muster_etcd::Status;
+use muster_etcd::messages::{
+    self as pb, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Done, Header,
+    PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+};
+use tokio::time::Instant;
+
+use super::range::{MOST_AT_ONCE, Query, keys};
+use super::{Call, lease};
+use crate::flags::LARGEST_VALUE;
+use crate::kv::{
+    Compare, Condition, Field, Freshness, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
+    Txn, WriteError,
+};
+use crate::storage::state::Reader;
+
+/// The reads of a transaction's steps. It has the shape of the transaction.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    branches: [Vec<Read>; 2],
+}
+
+#[derive(Debug)]
+enum Read {
+    /// For a range, and for a put or a delete that returns the old values.
+    Step(Option<Box<Query>>),
+    Txn(Reads),
+}
+
+/// `Put`.
+pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
+    if request.prev_kv {
+        let (header, only) = Box::pin(alone(call, request.into())).await?;
+        return Ok(PutResponse { header, ..only.response_put.unwrap_or_default() });
+    }
+    let written = write(call, checked_put(&request)?.into()).await?;
+    Ok(PutResponse { header: call.header(written.revision), prev_kv: None })
+}
+
+/// `DeleteRange`.
+pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
+    if let (Keys::One(key), false) = (keys(&request.key, &request.range_end)?, request.prev_kv) {
+        let written = write(call, Operation::Delete(key, Condition::Always)).await?;
+        return Ok(DeleteRangeResponse {
+            header: call.header(written.revision),
+            deleted: written.existed as i64,
+            prev_kvs: Vec::new(),
+        });
+    }
+    let (header, only) = alone(call, request.into()).await?;
+    Ok(DeleteRangeResponse { header, ..only.response_delete_range.unwrap_or_default() })
+}
+
+/// `Compact`.
+pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
+    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, call.timeout).await;
+    match call.caller.audit(format_args!("compact the history before revision {}", request.revision), compacted) {
+        // An empty store begins at revision 1, which no compaction has dropped.
+        Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.done()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::kv::Written, Status> {
+    call.app.gate.allow_write(&call.caller, &operation, call.timeout).await?;
+    Ok(call.app.keyspace.write(operation, None, call.timeout).await?)
+}
+
+async fn alone(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
+    let mut response = txn(call, TxnRequest { success: vec![operation], ..TxnRequest::default() }).await?;
+    Ok((response.header, response.responses.pop().unwrap_or_default()))
+}
+
+/// `Txn`.
+pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
+    let is_serializable = |op: &RequestOp| op.request_range.as_ref().is_some_and(|range| range.serializable);
+    let linearizable = !request.success.iter().chain(&request.failure).all(is_serializable)
+        || request.success.len() + request.failure.len() == 0;
+    let (txn, reads) = checked(request)?;
+    let (txn, keyspace) = (Arc::new(txn), &call.app.keyspace);
+    call.app.gate.allow_write(&call.caller, &Operation::Txn(txn.clone()), call.timeout).await?;
+    reads.try_each(&mut |query| call.app.gate.allow_read(&call.caller, &query.keys))?;
+    let (response, revision) = if txn.only_reads() {
+        let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, Some(reader));
+        let reading =
+            Box::pin(keyspace.read(None, Freshness { linearizable, ..Freshness::default() }, call.timeout, read))
+                .await?;
+        (reading.data, reading.revision)
+    } else {
+        let deadline = Instant::now() + call.timeout;
+        let ran = keyspace.apply_txn(txn.clone(), None, deadline).await?;
+        let revision = ran.revision;
+        // Most transactions read nothing in the branch that they take, and need no thread.
+        match reads.respond(&txn, &ran, None) {
+            Ok(response) => (response, revision),
+            Err(_) => {
+                let read = move |reader: &Reader| reads.respond(&txn, &ran, Some(reader));
+                (Box::pin(keyspace.read_results(revision, deadline, read)).await?, revision)
+            }
+        }
+    };
+    Ok(TxnResponse { header: call.header(revision), ..response })
+}
+
+/// Checks a transaction, and translates it for the keyspace.
+pub(super) fn checked(request: TxnRequest) -> Result<(Txn, Reads), Status> {
+    let (txn, reads) = translate(request, MAX_OPERATIONS)?;
+    txn.check()?;
+    Ok((txn, reads))
+}
+
+fn translate(request: TxnRequest, room: usize) -> Result<(Txn, Reads), Status> {
+    let TxnRequest { compare: compares, success, failure } = request;
+    let room =
+        room.checked_sub(compares.len().max(success.len()).max(failure.len())).ok_or(Status::TOO_MANY_OPERATIONS)?;
+    let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
+    let branch = |operations: Vec<RequestOp>| {
+        operations.into_iter().map(|op| step(op, room)).collect::<Result<(Vec<_>, Vec<_>), _>>()
+    };
+    let ((then, first), (otherwise, second)) = (branch(success)?, branch(failure)?);
+    Ok((Txn { compares, then, otherwise }, Reads { branches: [first, second] }))
+}
+
+fn step(operation: RequestOp, room: usize) -> Result<(Step, Read), Status> {
+    let old_values = |wanted: bool, key: Bytes, range_end: Bytes| {
+        let query =
+            wanted.then(|| Query::new(RangeRequest { key, range_end, ..RangeRequest::default() }).map(Box::new));
+        query.transpose().map(Read::Step)
+    };
+    Ok(match operation {
+        RequestOp { request_range: Some(range), .. } => {
+            let query = Query::new(*range)?;
+            (
+                Step::Read(PageQuery { revision: query.revision(), ..query.keys.clone().into() }),
+                Read::Step(Some(Box::new(query))),
+            )
+        }
+        RequestOp { request_put: Some(put), .. } => {
+            (Step::Put(checked_put(&put)?), old_values(put.prev_kv, put.key, Bytes::new())?)
+        }
+        RequestOp { request_delete_range: Some(delete), .. } => (
+            Step::Delete(keys(&delete.key, &delete.range_end)?),
+            old_values(delete.prev_kv, delete.key, delete.range_end)?,
+        ),
+        RequestOp { request_txn: Some(nested), .. } => {
+            translate(*nested, room).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
+        }
+        _ => return Err(Status::NO_KEY),
+    })
+}
+
+fn checked_put(request: &PutRequest) -> Result<Put, Status> {
+    let key = keys(&request.key, &Bytes::new())?.start().clone();
+    let value = match (request.ignore_value, request.value.len()) {
+        (true, 0) => None,
+        (true, _) => return Err(Status::VALUE_PROVIDED),
+        (false, length) if length as u64 > LARGEST_VALUE => return Err(Status::TOO_LARGE),
+        (false, _) => Some(request.value.clone()),
+    };
+    let lifetime = match (request.ignore_lease, lease::id(request.lease)) {
+        (true, None) => Lifetime::Unchanged,
+        (true, Some(_)) => return Err(Status::LEASE_PROVIDED),
+        (false, lease) => lease.map_or(Lifetime::Unlimited, Lifetime::Lease),
+    };
+    Ok(Put { key, value, content_type: None, lifetime })
+}
+
+fn compare(compare: pb::Compare) -> Result<Compare, Status> {
+    let keys = keys(&compare.key, &compare.range_end)?;
+    let invalid = || Status::new(muster_etcd::Code::InvalidArgument, "a compare has an unknown result or target");
+    let relation = match compare.result {
+        CompareResult::EQUAL => Relation::Equal,
+        CompareResult::GREATER => Relation::Greater,
+        CompareResult::LESS => Relation::Less,
+        CompareResult::NOT_EQUAL => Relation::NotEqual,
+        _ => return Err(invalid()),
+    };
+    let (field, number): (fn(u64) -> Field, _) = match compare.target {
+        CompareTarget::VERSION => (Field::Version, compare.version),
+        CompareTarget::CREATE => (Field::Create, compare.create_revision),
+        CompareTarget::MOD => (Field::Modify, compare.mod_revision),
+        CompareTarget::VALUE => return Ok(Compare { keys, relation, field: Field::Value(compare.value) }),
+        CompareTarget::LEASE => return Ok(Compare { keys, relation, field: Field::Lease(compare.lease as u64) }),
+        _ => return Err(invalid()),
+    };
+    // Every key is above a negative number. Without its sign, that number is above every key.
+    let relation = match relation {
+        Relation::Greater if number < 0 => Relation::Less,
+        Relation::Less if number < 0 => Relation::Greater,
+        relation => relation,
+    };
+    Ok(Compare { keys, relation, field: field(number as u64) })
+}
+
+impl Reads {
+    fn try_each<E>(&self, visit: &mut impl FnMut(&Query) -> Result<(), E>) -> Result<(), E> {
+        self.branches.iter().flatten().try_for_each(|read| match read {
+            Read::Step(query) => query.as_deref().map_or(Ok(()), &mut *visit),
+            Read::Txn(nested) => nested.try_each(visit),
+        })
+    }
+
+    /// The response without its header. Without a reader, it fails if it needs one.
+    fn respond(&self, txn: &Txn, ran: &Ran, reader: Option<&Reader>) -> Result<TxnResponse, ReadError> {
+        let (steps, mut at, mut room) = (txn.steps(&ran.path), 0, MOST_AT_ONCE);
+        let before = ran.revision - u64::from(ran.changes(&steps));
+        self.walk(&mut ran.path.iter(), &mut |query| {
+            let (step, existed) = (steps[at], ran.existed[at]);
+            let mut read = |query: &Query| {
+                query.whole(&reader.ok_or(ReadError::Overloaded)?.before_step(ran, &steps, at)?, &mut room)
+            };
+            let mut range = query
+                .filter(|_| existed > 0 || matches!(step, Step::Read(_)))
+                .map(&mut read)
+                .transpose()?
+                .unwrap_or_default();
+            at += 1;
+            // Each result has the revision of the store after its step.
+            let header =
+                Some(Header { revision: (before + u64::from(ran.changes(&steps[..at]))) as i64, ..Header::default() });
+            let mut result = ResponseOp::default();
+            match step {
+                Step::Put(_) => result.response_put = Some(PutResponse { header, prev_kv: range.kvs.pop() }),
+                Step::Delete(_) => {
+                    result.response_delete_range =
+                        Some(DeleteRangeResponse { header, deleted: existed as i64, prev_kvs: range.kvs });
+                }
+                Step::Read(_) | Step::Txn(_) => result.response_range = Some(pb::RangeResponse { header, ..range }),
+            }
+            Ok(result)
+        })
+    }
+
+    /// Follows a path, and has `step` make the result of each put, delete and range.
+    fn walk(
+        &self,
+        path: &mut std::slice::Iter<'_, bool>,
+        step: &mut impl FnMut(Option<&Query>) -> Result<ResponseOp, ReadError>,
+    ) -> Result<TxnResponse, ReadError> {
+        let succeeded = path.next() == Some(&true);
+        let responses = self.branches[usize::from(!succeeded)].iter().map(|read| match read {
+            Read::Step(query) => step(query.as_deref()),
+            Read::Txn(nested) => {
+                Ok(ResponseOp { response_txn: Some(nested.walk(path, step)?), ..ResponseOp::default() })
+            }
+        });
+        Ok(TxnResponse { header: Some(Header::default()), succeeded, responses: responses.collect::<Result<_, _>>()? })
+    }
+}

@@ -1,0 +1,97 @@
+//! The service `Lease`.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use muster_client::api::users::Access;
+use muster_etcd::Status;
+use muster_etcd::messages::{
+    Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+
+use super::{Call, LONGEST_WAIT, Messages, Reply, kv};
+use crate::kv::{LeaseId, Operation, ReadError, Rejection};
+
+/// The limits of etcd, in seconds.
+const SHORTEST_TTL: i64 = 2;
+const LONGEST_TTL: i64 = 9_000_000_000;
+/// A client sends the renewals of all its leases over one stream. 128 of them are under way at a time.
+const RENEWALS: usize = 128;
+
+/// The lease with this number; `None` for 0.
+pub(super) fn id(number: i64) -> Option<LeaseId> {
+    NonZeroU64::new(number as u64).map(LeaseId)
+}
+
+/// `LeaseGrant`.
+pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
+    let ttl = Some(request.ttl.max(SHORTEST_TTL)).filter(|ttl| *ttl <= LONGEST_TTL).ok_or(Status::TTL_TOO_LARGE)?;
+    let granted =
+        call.app.keyspace.grant_with_id(id(request.id), Duration::from_secs(ttl as u64), None, call.timeout).await?;
+    Ok(LeaseResponse { header: call.now(), id: granted.0.get() as i64, ttl })
+}
+
+/// `LeaseRevoke`.
+pub(super) async fn revoke(call: &Call, request: Lease) -> Result<Done, Status> {
+    let written = kv::write(call, Operation::Revoke(id(request.id).ok_or(Status::NO_LEASE)?)).await?;
+    Ok(Done { header: call.header(written.revision) })
+}
+
+/// `LeaseKeepAlive`. A lease that has ended has the TTL 0.
+pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
+    let own = call.clone();
+    let renew = move |request: Result<_, Status>| {
+        let call = own.clone();
+        async move {
+            let (request, header): (Lease, _) = (call.codec.decode(request?)?, call.now());
+            let _share = call.app.admission.request(false)?;
+            let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
+            call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], LONGEST_WAIT).await?;
+            let ttl = unless_ended(call.app.keyspace.renew(id, LONGEST_WAIT).await)?;
+            Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, seconds) })
+        }
+    };
+    call.many(requests.map(renew).buffered(RENEWALS))
+}
+
+/// `LeaseTimeToLive`. A lease that has ended has the TTL -1.
+pub(super) async fn time_to_live(
+    call: &Call,
+    request: LeaseTimeToLiveRequest,
+) -> Result<LeaseTimeToLiveResponse, Status> {
+    let ended =
+        || LeaseTimeToLiveResponse { header: call.now(), id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
+    let Some(id) = id(request.id) else { return Ok(ended()) };
+    let found =
+        unless_ended(call.app.keyspace.lease(id, None, if request.keys { usize::MAX } else { 0 }, call.timeout).await)?;
+    let Some((time, keys)) = found else { return Ok(ended()) };
+    call.app.gate.allow_leases(&call.caller, Access::Read, vec![id], call.timeout).await?;
+    let keys = if request.keys { keys } else { Vec::new() };
+    Ok(LeaseTimeToLiveResponse {
+        ttl: time.remaining.as_secs() as i64,
+        granted_ttl: seconds(time.ttl),
+        keys,
+        ..ended()
+    })
+}
+
+/// `LeaseLeases`.
+pub(super) async fn list(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
+    let ids = call.app.keyspace.leases(call.timeout).await?;
+    let leases = ids.iter().map(|id| Lease { id: id.0.get() as i64 }).collect();
+    call.app.gate.allow_leases(&call.caller, Access::Read, ids, call.timeout).await?;
+    Ok(LeaseLeasesResponse { header: call.now(), leases })
+}
+
+fn seconds(ttl: Duration) -> i64 {
+    ttl.as_secs() as i64
+}
+
+fn unless_ended<T>(result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+    match result {
+        Err(ReadError::Rejected(Rejection::NoLease(_))) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,323 @@
+//! etcd's v3 API, on top of the same keyspace as Muster's own.
+//!
+//! ```text
+//! gRPC (grpc.rs) ───────────────┐
+//!                               ├──> Call ──> kv, range, watch, lease, election, cluster, auth ──> keyspace, admin
+//! JSON (api/http/gateway.rs) ───┘
+//! ```
+//!
+//! Handlers take and return messages. Only the [`Codec`] knows whether those are protobuf or JSON.
+
+mod auth;
+mod cluster;
+mod codec;
+mod election;
+mod error;
+#[cfg(test)]
+pub(crate) mod fuzz;
+pub(super) mod grpc;
+mod kv;
+mod lease;
+mod range;
+mod watch;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::LocalBoxStream;
+use futures_util::{Stream, StreamExt};
+use muster_etcd::messages::{Done, Header};
+use muster_etcd::{Code, Message, Method, Status};
+use muster_listener::Peer;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+pub(crate) use auth::permission;
+pub(super) use codec::Codec;
+pub(super) use error::unknown_method;
+pub(crate) use range::versioned;
+
+use super::AppState;
+use super::gate::{Caller, Level};
+use crate::metrics::{Kind, Text, Times};
+
+/// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
+pub(super) const VERSION: &str = "3.6.0";
+/// 7 s, as in etcd. After that, a client with a later deadline has time left to ask another node.
+const LONGEST_WAIT: Duration = Duration::from_secs(7);
+/// A call that requires a leader ends after one second without one: longer than an election.
+const LEADERLESS: Duration = Duration::from_secs(1);
+
+/// The state of this API on a node.
+#[derive(Debug)]
+pub(super) struct Etcd {
+    /// Of the client ports of all members.
+    scheme: &'static str,
+    counts: Arc<range::Counts>,
+    /// For each method, its calls by code, and their times.
+    calls: Vec<([AtomicU64; Code::ALL.len()], Times)>,
+}
+
+/// The metadata of a call, as a transport has read it.
+pub(super) struct Head<'a> {
+    pub(super) method: Method,
+    pub(super) codec: Codec,
+    pub(super) proof: Option<&'a [u8]>,
+    pub(super) peer: Option<&'a Peer>,
+    pub(super) timeout: Option<Duration>,
+    /// The metadata `hasleader`.
+    pub(super) needs_leader: bool,
+}
+
+/// Encoded messages.
+pub(super) type Messages = LocalBoxStream<'static, Result<Bytes, Status>>;
+
+/// The requests of a call.
+pub(super) enum Requests {
+    One(Bytes),
+    /// Only for a method that [`converses`].
+    Many(Messages),
+}
+
+/// The responses of a call, ready to be sent.
+pub(super) enum Reply {
+    One(Bytes),
+    /// Pieces of one long response, or any number of responses.
+    Many(Messages),
+}
+
+/// A call that was let in.
+#[derive(Clone)]
+struct Call {
+    app: Arc<AppState>,
+    codec: Codec,
+    caller: Caller,
+    timeout: Duration,
+}
+
+/// Whether a method has any number of requests.
+pub(super) fn converses(method: Method) -> bool {
+    matches!(method, Method::Watch | Method::LeaseKeepAlive)
+}
+
+/// Who may call a method.
+fn level(method: Method) -> Level {
+    use Method::*;
+    match method {
+        // Each watch is checked when it is created.
+        Authenticate | AuthStatus | HealthCheck | HealthWatch | Watch => Level::Anyone,
+        Range | RangeStream | Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke | LeaseKeepAlive | LeaseTimeToLive
+        | LeaseLeases | MemberList | Alarm | Status | UserGet | RoleGet | Lock | Unlock | Campaign | Proclaim
+        | Leader | Observe | Resign => Level::User,
+        Compact | MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKv | Snapshot
+        | MoveLeader | Downgrade | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
+        | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
+        | RoleRevokePermission => Level::Root,
+    }
+}
+
+/// Answers a call, and counts it.
+pub(super) async fn answer(app: &Arc<AppState>, head: Head<'_>, requests: Requests) -> Result<Reply, Status> {
+    let (method, came) = (head.method, Instant::now());
+    let reply = admit(app, head, requests).await;
+    let ((codes, times), took) = (&app.etcd.calls[method as usize], came.elapsed());
+    codes[reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok) as usize].fetch_add(1, Ordering::Relaxed);
+    times.add(took);
+    if matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn) {
+        app.activity.answered(method == Method::Range, took);
+    }
+    reply
+}
+
+async fn admit(app: &Arc<AppState>, head: Head<'_>, requests: Requests) -> Result<Reply, Status> {
+    let Head { method, codec, proof, peer, timeout, needs_leader } = head;
+    let is_health = matches!(method, Method::HealthCheck | Method::HealthWatch);
+    if let Some(objection) = peer.and_then(|peer| peer.objection).filter(|_| !is_health) {
+        return Err(Status::new(Code::Unauthenticated, objection));
+    }
+    let _share = app.admission.request(is_health)?;
+    if needs_leader && app.keyspace.leader().is_none() {
+        Box::pin(require_leader(app)).await?;
+    }
+    let timeout = timeout.map_or(LONGEST_WAIT, |given| given.min(LONGEST_WAIT));
+    if !is_health && (app.keyspace.history().is_none() || app.keyspace.has_data().is_err()) {
+        app.gate.informed(timeout).await?;
+        // Before that, the store is at revision 0, which clients take for an error.
+        Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
+    }
+    let caller = app.gate.identify(proof, peer).await?;
+    app.gate.allow(&caller, level(method))?;
+    let call = Call { app: app.clone(), codec, caller, timeout };
+    let reply = match (method, requests) {
+        (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
+        (_, Requests::Many(requests)) => lease::keep_alive(call, requests),
+        (Method::Range, Requests::One(request)) => range::range(&call, codec.decode(request)?).await?,
+        (Method::Put, Requests::One(request)) => call.one(&kv::put(&call, codec.decode(request)?).await?)?,
+        (Method::Txn, Requests::One(request)) => call.one(&kv::txn(&call, codec.decode(request)?).await?)?,
+        // Boxed, because every call would pay for the size of these futures.
+        (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
+    };
+    Ok(match reply {
+        Reply::Many(responses) if method.streams() => Reply::Many(until_ended(app.clone(), needs_leader, responses)),
+        reply => reply,
+    })
+}
+
+async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, Status> {
+    macro_rules! unary {
+        ($handler:path) => {
+            call.one(&$handler(call, call.codec.decode(request)?).await?)
+        };
+    }
+    macro_rules! streaming {
+        ($handler:path) => {
+            $handler(call, call.codec.decode(request)?).await
+        };
+    }
+    use Method::*;
+    match method {
+        Range | Put | Txn | Watch | LeaseKeepAlive => Err(unknown_method(method.grpc_path())),
+        RangeStream => streaming!(range::stream),
+        DeleteRange => unary!(kv::delete),
+        Compact => unary!(kv::compact),
+        LeaseGrant => unary!(lease::grant),
+        LeaseRevoke => unary!(lease::revoke),
+        LeaseTimeToLive => unary!(lease::time_to_live),
+        LeaseLeases => unary!(lease::list),
+        MemberAdd | MemberUpdate => Err(cluster::MEMBERS_JOIN),
+        MemberRemove => unary!(cluster::remove),
+        MemberList => unary!(cluster::members),
+        MemberPromote => unary!(cluster::promote),
+        Alarm => unary!(cluster::alarm),
+        Status => unary!(cluster::status),
+        Defragment => call.one(&call.done()),
+        Hash | HashKv => unary!(cluster::hash),
+        Snapshot => streaming!(cluster::snapshot),
+        MoveLeader => unary!(cluster::move_leader),
+        Downgrade => unary!(cluster::downgrade),
+        AuthStatus => unary!(auth::status),
+        Authenticate => unary!(auth::authenticate),
+        UserGet => unary!(auth::user),
+        UserList => unary!(auth::users),
+        RoleGet => unary!(auth::role),
+        RoleList => unary!(auth::roles),
+        AuthEnable | AuthDisable | UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRevokeRole
+        | RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission => {
+            call.one(&auth::change(call, method, request).await?)
+        }
+        Lock => unary!(election::lock),
+        Unlock => unary!(election::unlock),
+        Campaign => unary!(election::campaign),
+        Proclaim => unary!(election::proclaim),
+        Leader => unary!(election::leader),
+        Observe => streaming!(election::observe),
+        Resign => unary!(election::resign),
+        HealthCheck => unary!(cluster::health),
+        HealthWatch => streaming!(cluster::watch_health),
+    }
+}
+
+/// Waits for a leader, for up to [`LEADERLESS`].
+async fn require_leader(app: &AppState) -> Result<(), Status> {
+    let until = Instant::now() + LEADERLESS;
+    while app.keyspace.leader().is_none() {
+        if Instant::now() >= until {
+            return Err(Status::NO_LEADER);
+        }
+        sleep(LEADERLESS / 50).await;
+    }
+    Ok(())
+}
+
+/// Ends a stream with an error when the node stops, or loses the leader that the client needs.
+fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Messages) -> Messages {
+    let ended = async move {
+        let leaderless = async {
+            while require_leader(&app).await.is_ok() {
+                sleep(LEADERLESS).await;
+            }
+        };
+        tokio::select! {
+            _ = app.keyspace.stopped() => Status::STOPPED,
+            () = leaderless, if needs_leader => Status::NO_LEADER,
+        }
+    };
+    futures_util::stream::unfold(Some((responses, Box::pin(ended))), async |state| {
+        let (mut responses, mut ended) = state?;
+        let next = tokio::select! {
+            biased;
+            status = &mut ended => Err(status),
+            next = responses.next() => next?,
+        };
+        let state = next.is_ok().then_some((responses, ended));
+        Some((next, state))
+    })
+    .boxed_local()
+}
+
+/// The id of a member or a cluster in this API. It is never 0, because it has the version bits of the UUID.
+fn short(id: Uuid) -> u64 {
+    id.as_u64_pair().0
+}
+
+impl Call {
+    fn header(&self, revision: u64) -> Option<Header> {
+        let view = &self.app.admin.view;
+        let (cluster_id, member_id) = (view.cluster_id().map_or(0, short), short(view.me()));
+        Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
+    }
+
+    /// The header with the revision that this node has now.
+    fn now(&self) -> Option<Header> {
+        self.header(self.app.keyspace.revision())
+    }
+
+    fn done(&self) -> Done {
+        Done { header: self.now() }
+    }
+
+    fn one(&self, response: &impl Message) -> Result<Reply, Status> {
+        // Not `OVERLOADED`: the client would take that for a call without effect.
+        let unread =
+            |_| Status::new(Code::Unknown, "the call is complete, but clients have left too many responses unread");
+        self.app.outgoing.counted_beyond(codec::SHORT, self.codec.encode(response)).map(Reply::One).map_err(unread)
+    }
+
+    fn many<M: Message>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
+        let (app, codec) = (self.app.clone(), self.codec);
+        let encode = move |response: Result<M, _>| {
+            app.events.counted_beyond(codec::SHORT, codec.encode_item(&response?)).map_err(|_| Status::OVERLOADED)
+        };
+        Reply::Many(responses.map(encode).boxed_local())
+    }
+}
+
+impl Etcd {
+    pub(super) fn new(has_tls: bool) -> Self {
+        let calls = Method::ALL.iter().map(|_| Default::default()).collect();
+        Self { scheme: if has_tls { "https" } else { "http" }, counts: Arc::default(), calls }
+    }
+
+    /// Adds its figures to `/metrics`.
+    pub(super) fn write(&self, into: &mut Text) {
+        let name = "muster_etcd_requests_total";
+        into.family(
+            name,
+            Kind::Counter,
+            "Calls of etcd's API by method and gRPC code. A stream counts when it begins.",
+        );
+        for (method, (codes, _)) in Method::ALL.iter().zip(&self.calls) {
+            let counts = Code::ALL.iter().zip(codes.iter().map(|count| count.load(Ordering::Relaxed)));
+            for (code, count) in counts.filter(|(_, count)| *count > 0) {
+                into.sample(name, &[("method", method.name()), ("code", &format!("{code:?}"))], count);
+            }
+        }
+        let name = "muster_etcd_request_seconds";
+        into.family(name, Kind::Histogram, "Time from a request of etcd's API to its first response, by method.");
+        for (method, (_, times)) in Method::ALL.iter().zip(&self.calls) {
+            times.write(name, ("method", method.name()), into);
+        }
+    }
+}

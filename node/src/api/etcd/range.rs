@@ -1,0 +1,350 @@
+//! `Range` and `RangeStream`, also as steps of a transaction.
+//!
+//! The node filters by revisions, then sorts, then applies the limit. `count` is that of the whole range.
+//!
+//! A long response in the order of the keys needs the memory of one piece. A first pass measures it, because gRPC sends
+//! the length first. Then the node reads it piece by piece at the same revision.
+
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::num::NonZeroU64;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, future, stream};
+use muster_client::api::key::MAX_STORED_KEY;
+use muster_etcd::messages::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget};
+use muster_etcd::{Code, Status};
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::{Call, Reply};
+use crate::kv::users::Span;
+use crate::kv::{Freshness, Keys, LeaseId, ReadError, Versioned};
+use crate::storage::state::{Moment, Reader};
+
+/// 2 MiB: a longer response is sent in pieces of this size.
+const PIECE: usize = 2 << 20;
+/// 64 MiB: the most that a sorted range, or all results of a transaction, may take.
+pub(super) const MOST_AT_ONCE: usize = 64 << 20;
+/// The counts of 64 listings are remembered.
+const LISTINGS: usize = 64;
+
+/// A request that was checked.
+#[derive(Debug, Clone)]
+pub(super) struct Query {
+    pub(super) keys: Keys,
+    request: RangeRequest,
+}
+
+/// The keys that follow the first piece of a response.
+#[derive(Debug, Clone, Default)]
+struct Rest {
+    keys: usize,
+    /// Their length in protobuf.
+    bytes: usize,
+}
+
+/// The counts of recent listings.
+///
+/// Kubernetes lists in pages, and each page has the count of the whole rest. To count that anew for each page would take
+/// quadratic time. So the node subtracts the keys between the start of an earlier page and that of this one.
+#[derive(Debug, Default)]
+pub(super) struct Counts(Mutex<VecDeque<Counted>>);
+
+#[derive(Debug)]
+struct Counted {
+    revision: u64,
+    span: Span,
+    count: i64,
+}
+
+/// `Range`.
+pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
+    let query = Query::new(request)?;
+    if let (Keys::One(key), None) = (&query.keys, query.revision()) {
+        call.app.gate.allow_read(&call.caller, &query.keys)?;
+        let reading = call.app.keyspace.get(key, None, query.freshness(), call.timeout).await?;
+        let count = reading.data.is_some().into();
+        let kvs =
+            reading.data.filter(|found| query.selects(found)).map(|found| query.shown(key_value(key.clone(), found)));
+        return call
+            .one(&RangeResponse {
+                header: call.header(reading.revision),
+                kvs: kvs.into_iter().collect(),
+                more: false,
+                count,
+            })
+            .map_err(|_| Status::OVERLOADED);
+    }
+    let (first, rest, revision) = Box::pin(begin(call, &query)).await?;
+    if rest.keys == 0 {
+        return call.one(&first).map_err(|_| Status::OVERLOADED);
+    }
+    let (app, codec) = (call.app.clone(), call.codec);
+    let pieces = pieces(call, query, &first, &rest, revision)
+        .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_range(kvs, is_last)));
+    let all = stream::iter([codec.begin_range(first, rest.bytes)?]).map(Ok).chain(pieces);
+    Ok(Reply::Many(all.map(move |piece| app.outgoing.counted(piece?).map_err(|_| Status::OVERLOADED)).boxed_local()))
+}
+
+/// `RangeStream`. Only the last response has the header and the count.
+pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
+    let query = Query::new(request)?;
+    let (mut last, rest, revision) = begin(call, &query).await?;
+    let pieces = pieces(call, query, &last, &rest, revision);
+    let all = stream::once(future::ok((std::mem::take(&mut last.kvs), rest.keys == 0))).chain(pieces);
+    Ok(call.many(all.map(move |piece| {
+        let (kvs, is_last) = piece?;
+        let others = if is_last { last.clone() } else { RangeResponse::default() };
+        Ok(RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..others }) })
+    })))
+}
+
+/// The whole response to a request with a small limit.
+pub(super) async fn short(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
+    Ok(begin(call, &Query::new(request)?).await?.0)
+}
+
+/// The response with its first keys, and the revision at which they were read.
+async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64), Status> {
+    call.app.gate.allow_read(&call.caller, &query.keys)?;
+    let (own, counts) = (query.clone(), call.app.etcd.counts.clone());
+    let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
+    let reading = call.app.keyspace.read(query.revision(), query.freshness(), call.timeout, read).await?;
+    let (response, rest) = reading.data;
+    Ok((
+        RangeResponse { header: call.header(reading.revision), ..response },
+        rest,
+        query.revision().unwrap_or(reading.revision),
+    ))
+}
+
+/// The keys after those of `first`, and whether they are the last.
+fn pieces(
+    call: &Call,
+    query: Query,
+    first: &RangeResponse,
+    rest: &Rest,
+    revision: u64,
+) -> impl Stream<Item = Result<(Vec<KeyValue>, bool), Status>> + use<> {
+    let after = first.kvs.last().map(|last| last.key.clone());
+    stream::try_unfold(
+        (call.clone(), Arc::new(query), after, rest.keys),
+        move |(call, query, after, left)| async move {
+            if left == 0 {
+                return Ok(None);
+            }
+            let own = query.clone();
+            let read = move |reader: &Reader| {
+                let (mut kvs, mut bytes) = (Vec::new(), 0);
+                reader.moment(Some(revision))?.scan(&own.keys, after.as_deref(), |key, found| {
+                    if own.selects(&found) {
+                        bytes += size(kvs.push_mut(own.shown(key_value(Bytes::copy_from_slice(key), found))));
+                    }
+                    if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) }
+                })?;
+                Ok(kvs)
+            };
+            let kvs = call.app.keyspace.read(Some(revision), Freshness::default(), call.timeout, read).await?.data;
+            let (after, left) = (kvs.last().ok_or(Status::COMPACTED)?.key.clone(), left - kvs.len());
+            Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
+        },
+    )
+}
+
+impl Query {
+    pub(super) fn new(request: RangeRequest) -> Result<Self, Status> {
+        let keys = keys(&request.key, &request.range_end)?;
+        let is_valid = (0..=SortOrder::DESCEND).contains(&request.sort_order)
+            && (0..=SortTarget::VALUE).contains(&request.sort_target);
+        if is_valid { Ok(Self { keys, request }) } else { Err(Status::INVALID_SORT) }
+    }
+
+    pub(super) fn revision(&self) -> Option<u64> {
+        (self.request.revision > 0).then_some(self.request.revision as u64)
+    }
+
+    fn freshness(&self) -> Freshness {
+        Freshness { linearizable: !self.request.serializable, ..Freshness::default() }
+    }
+
+    fn limit(&self) -> usize {
+        usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    fn selects(&self, found: &Versioned) -> bool {
+        let within = |revision: u64, min: i64, max: i64| revision as i64 >= min && (max == 0 || revision as i64 <= max);
+        let request = &self.request;
+        !request.count_only
+            && within(found.modify_revision, request.min_mod_revision, request.max_mod_revision)
+            && within(found.create_revision, request.min_create_revision, request.max_create_revision)
+    }
+
+    fn shown(&self, kv: KeyValue) -> KeyValue {
+        if self.request.keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv }
+    }
+
+    fn order(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
+        let order = match self.request.sort_target {
+            SortTarget::VERSION => a.version.cmp(&b.version),
+            SortTarget::CREATE => a.create_revision.cmp(&b.create_revision),
+            SortTarget::MOD => a.mod_revision.cmp(&b.mod_revision),
+            SortTarget::VALUE => a.value.cmp(&b.value),
+            _ => a.key.cmp(&b.key),
+        };
+        if self.request.sort_order == SortOrder::DESCEND { order.reverse() } else { order }
+    }
+
+    /// The whole response without its header. Its bytes are taken from `room`.
+    pub(super) fn whole(&self, moment: &Moment<'_>, room: &mut usize) -> Result<RangeResponse, ReadError> {
+        let (response, rest) = self.select(moment, None, *room)?;
+        *room = room.checked_sub(response.encoded_len()).filter(|_| rest.keys == 0).ok_or_else(too_large)?;
+        Ok(response)
+    }
+
+    /// The response without its header. In the order of the keys, it has only about the first `piece` bytes.
+    fn select(
+        &self,
+        moment: &Moment<'_>,
+        counts: Option<&Counts>,
+        piece: usize,
+    ) -> Result<(RangeResponse, Rest), ReadError> {
+        if self.request.sort_target != SortTarget::KEY || self.request.sort_order == SortOrder::DESCEND {
+            return Ok((self.sorted(moment)?, Rest::default()));
+        }
+        let counts = counts.filter(|_| self.request.limit > 0);
+        let known = counts.map(|counts| counts.recall(moment, &self.keys)).transpose()?.flatten();
+        let (mut response, mut rest, mut bytes) = (RangeResponse::default(), Rest::default(), 0);
+        moment.scan(&self.keys, None, |key, found| {
+            response.count += 1;
+            if self.selects(&found) && !response.more {
+                let kv = self.shown(key_value(Bytes::copy_from_slice(key), found));
+                if response.kvs.len() + rest.keys == self.limit() {
+                    response.more = true;
+                } else if bytes < piece {
+                    bytes += size(response.kvs.push_mut(kv));
+                } else {
+                    (rest.keys, rest.bytes) = (rest.keys + 1, rest.bytes + size(&kv));
+                }
+            }
+            if response.more && known.is_some() { Break(()) } else { Continue(()) }
+        })?;
+        response.count = known.unwrap_or(response.count);
+        if let (Some(counts), Some(revision), true) = (counts, moment.revision(), response.more) {
+            counts.remember(Counted { revision, span: Span::of(&self.keys), count: response.count });
+        }
+        Ok((response, rest))
+    }
+
+    fn sorted(&self, moment: &Moment<'_>) -> Result<RangeResponse, ReadError> {
+        let (mut response, mut bytes) = (RangeResponse::default(), 0);
+        let keep_first = |response: &mut RangeResponse| {
+            response.kvs.sort_by(|a, b| self.order(a, b));
+            response.more |= response.kvs.len() > self.limit();
+            response.kvs.truncate(self.limit());
+            response.kvs.iter().map(held).sum()
+        };
+        moment.scan(&self.keys, None, |key, found| {
+            response.count += 1;
+            if self.selects(&found) {
+                let kv = key_value(Bytes::copy_from_slice(key), found);
+                bytes += held(response.kvs.push_mut(if self.request.sort_target == SortTarget::VALUE {
+                    kv
+                } else {
+                    self.shown(kv)
+                }));
+            }
+            if response.kvs.len() / 2 > self.limit() {
+                bytes = keep_first(&mut response);
+            }
+            if bytes > MOST_AT_ONCE { Break(()) } else { Continue(()) }
+        })?;
+        if bytes > MOST_AT_ONCE {
+            return Err(too_large());
+        }
+        keep_first(&mut response);
+        Ok(RangeResponse { kvs: response.kvs.into_iter().map(|kv| self.shown(kv)).collect(), ..response })
+    }
+}
+
+impl Counts {
+    /// The number of `keys`, if a listing that ends with them was counted at this revision.
+    fn recall(&self, moment: &Moment<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
+        let Span { start, end } = Span::of(keys);
+        let fits =
+            |old: &&Counted| Some(old.revision) == moment.revision() && old.span.end == end && old.span.start <= start;
+        let nearest = self.0.lock().iter().filter(fits).map(|old| (old.span.start.clone(), old.count)).max();
+        let Some((earlier, mut count)) = nearest.filter(|_| !Span::of(keys).is_empty()) else { return Ok(None) };
+        if earlier < start {
+            moment.scan(&Keys::Range { start: earlier, end: Some(start) }, None, |_, _| {
+                count -= 1;
+                Continue(())
+            })?;
+        }
+        Ok(Some(count))
+    }
+
+    fn remember(&self, counted: Counted) {
+        let mut all = self.0.lock();
+        all.truncate(LISTINGS - 1);
+        all.push_front(counted);
+    }
+}
+
+/// The keys of a request.
+pub(super) fn keys(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
+    // The request may be long, and its keys may be kept.
+    let copy = |key: &Bytes| Bytes::copy_from_slice(key);
+    match (key.len(), &range_end[..]) {
+        (0, _) => Err(Status::EMPTY_KEY),
+        // The bounds of a range may be a byte longer than a key.
+        (length, end) if length.max(end.len()) > MAX_STORED_KEY + usize::from(!end.is_empty()) => {
+            Err(Status::new(Code::InvalidArgument, format!("a key has at most {MAX_STORED_KEY} bytes")))
+        }
+        (_, []) => Ok(Keys::One(copy(key))),
+        (_, [0]) => Ok(Keys::Range { start: copy(key), end: None }),
+        _ => Ok(Keys::Range { start: copy(key), end: Some(copy(range_end)) }),
+    }
+}
+
+pub(super) fn key_value(key: Bytes, found: Versioned) -> KeyValue {
+    KeyValue {
+        key,
+        create_revision: found.create_revision as i64,
+        mod_revision: found.modify_revision as i64,
+        version: found.version as i64,
+        value: found.value,
+        lease: found.lease.map_or(0, |lease| lease.0.get() as i64),
+    }
+}
+
+/// The inverse of [`key_value`].
+pub(crate) fn versioned(kv: KeyValue) -> Versioned {
+    Versioned {
+        value: kv.value,
+        content_type: None,
+        create_revision: kv.create_revision as u64,
+        modify_revision: kv.mod_revision as u64,
+        version: kv.version as u64,
+        lease: NonZeroU64::new(kv.lease as u64).map(LeaseId),
+    }
+}
+
+/// The bytes that a key adds to a response in protobuf.
+fn size(kv: &KeyValue) -> usize {
+    1 + prost::length_delimiter_len(kv.encoded_len()) + kv.encoded_len()
+}
+
+/// The bytes that a key takes in memory.
+fn held(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}
+
+fn too_large() -> ReadError {
+    ReadError::TooLarge(format!(
+        "a sorted range or a transaction returns at most {} MiB; set a limit",
+        MOST_AT_ONCE >> 20
+    ))
+}

@@ -1,0 +1,307 @@
+//! The service `Watch`: one stream with any number of [watches](crate::kv::watch).
+//!
+//! - Responses to create requests come in the order of the requests, and before the events of their watch.
+//! - All events of a revision are in one response, or in fragments with no other response between them.
+//! - Progress is never ahead of a watch's events, and never behind an event that was sent.
+//! - The stream reads neither requests nor events while responses wait. So a slow client takes little memory.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
+use muster_etcd::Status;
+use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::range::{key_value, keys};
+use super::{Call, LONGEST_WAIT, Messages, Reply};
+use crate::kv::users::Span;
+use crate::kv::watch::Watcher;
+use crate::kv::{self, Freshness, Keys, ReadError, Rejection};
+
+/// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
+const PROGRESS: Duration = Duration::from_secs(5);
+/// A request for progress waits up to a second until all watches are at the same revision. Then it stays unanswered.
+const PATIENCE: Duration = Duration::from_secs(1);
+const LOOK: Duration = Duration::from_millis(2);
+/// 1.5 MiB, as in etcd.
+const FRAGMENT: usize = 3 << 19;
+/// 262,144 watches on a node take about 300 MB.
+const MOST_WATCHES: usize = 1 << 18;
+/// The id in responses that belong to no watch.
+const NO_WATCH: i64 = -1;
+
+/// The events of whole revisions, and the revision up to which the watch is then complete.
+type Batch = Result<(Vec<Event>, u64), ReadError>;
+
+struct Watches {
+    call: Call,
+    requests: stream::Fuse<Messages>,
+    open: BTreeMap<i64, Open>,
+    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch)>>>,
+    next_id: i64,
+    ready: VecDeque<WatchResponse>,
+    /// The highest revision of an event that was sent.
+    sent: u64,
+    /// A request for progress: the store's revision at that time, and the end of the wait.
+    asked: Option<(u64, Instant)>,
+    next_progress: Instant,
+}
+
+struct Open {
+    keys: Keys,
+    /// The revision that the client has asked to start at, or 0.
+    start: u64,
+    fragments: bool,
+    /// Whether it wants its progress from time to time, and has had no event since the last time.
+    is_quiet: Option<bool>,
+    progress: Box<dyn Fn() -> u64>,
+    cancel: AbortHandle,
+}
+
+/// `Watch`. It goes on after the last request.
+pub(super) fn serve(call: Call, requests: Messages) -> Reply {
+    let watches = Watches {
+        call: call.clone(),
+        requests: requests.fuse(),
+        open: BTreeMap::new(),
+        batches: SelectAll::new(),
+        next_id: 0,
+        ready: VecDeque::new(),
+        sent: 0,
+        asked: None,
+        next_progress: Instant::now() + PROGRESS,
+    };
+    call.many(stream::try_unfold(Box::new(watches), async |mut watches| Ok(Some((watches.next().await?, watches)))))
+}
+
+impl Watches {
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            if let Some(response) = self.ready.pop_front() {
+                return Ok(response);
+            }
+            tokio::select! {
+                Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
+                Some((id, batch)) = self.batches.next() => self.deliver(id, batch)?,
+                () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
+                () = async { sleep(LOOK).await }, if self.asked.is_some() => {}
+                else => std::future::pending().await,
+            }
+            self.answer_progress_request();
+        }
+    }
+
+    fn response(&self, watch_id: i64, revision: u64) -> WatchResponse {
+        WatchResponse { header: self.call.header(revision), watch_id, ..WatchResponse::default() }
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        let revision = self.call.app.keyspace.revision();
+        if let Some(create) = request.create_request {
+            if let Err(cancel_reason) = Box::pin(self.create(create)).await? {
+                let refused =
+                    WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(NO_WATCH, revision) };
+                self.ready.push_back(refused);
+            }
+        } else if let Some(cancel) = request.cancel_request {
+            self.cancel(self.response(cancel.watch_id, revision));
+        } else if request.progress_request.is_some() {
+            self.asked = Some((revision, Instant::now() + PATIENCE));
+        }
+        Ok(())
+    }
+
+    /// The inner error refuses the watch, and the outer one ends the stream.
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<Result<(), String>, Status> {
+        let (keys, id, start) = match self.checked(&request) {
+            Ok(checked) => checked,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let keyspace = &self.call.app.keyspace;
+        let watcher = match keyspace
+            .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), LONGEST_WAIT)
+            .await
+        {
+            Ok(watcher) => watcher,
+            Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
+                self.ready.push_back(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
+                self.ready.push_back(WatchResponse {
+                    canceled: true,
+                    compact_revision: oldest as i64,
+                    ..self.response(id, 0)
+                });
+                return Ok(Ok(()));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        // A client that gave no start resumes from this revision.
+        let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
+        self.ready.push_back(WatchResponse { created: true, ..self.response(id, revision) });
+        let (cancel, registration) = AbortHandle::new_pair();
+        let (progress, is_quiet) = (Box::new(watcher.gauge()), request.progress_notify.then_some(true));
+        self.open.insert(id, Open { keys, start, fragments: request.fragment, is_quiet, progress, cancel });
+        let wanted = [Filter::NOPUT, Filter::NODELETE].map(|filter| !request.filters.contains(&filter));
+        let source = Source {
+            call: self.call.clone(),
+            watcher,
+            wanted,
+            previous: request.prev_kv,
+            held: Vec::new(),
+            held_bytes: 0,
+        };
+        let batches =
+            stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
+        self.batches.push(Abortable::new(batches.boxed_local(), registration));
+        Ok(Ok(()))
+    }
+
+    /// The keys, the id and the start of a new watch. The error is the reason for the client.
+    fn checked(&mut self, request: &WatchCreateRequest) -> Result<(Keys, i64, u64), String> {
+        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
+        let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
+        let keys = keys(key, &request.range_end).map_err(|status| status.to_string())?;
+        self.call.app.gate.allow_read(&self.call.caller, &keys).map_err(|denial| Status::from(denial).to_string())?;
+        if Span::of(&keys).is_empty() {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        // Long keys take more memory, so fewer watches may have them.
+        if self.call.app.keyspace.watches() >= MOST_WATCHES / (1 + keys.size() / 1024) {
+            return Err(Status::OVERLOADED.to_string());
+        }
+        let id = match request.watch_id {
+            0 => {
+                let free = (self.next_id..).find(|id| !self.open.contains_key(id)).unwrap_or_default();
+                self.next_id = free + 1;
+                free
+            }
+            id if self.open.contains_key(&id) => {
+                return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+            }
+            id => id,
+        };
+        Ok((keys, id, start))
+    }
+
+    /// Ends a watch with this response, if it is open.
+    fn cancel(&mut self, last: WatchResponse) {
+        if let Some(open) = self.open.remove(&last.watch_id) {
+            open.cancel.abort();
+            self.ready.push_back(WatchResponse { canceled: true, ..last });
+        }
+    }
+
+    fn deliver(&mut self, id: i64, batch: Batch) -> Result<(), Status> {
+        let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
+        let (events, revision) = match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
+            (Ok(()), Ok(batch)) => batch,
+            (Ok(()), Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
+                self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
+                return Ok(());
+            }
+            (Ok(()), Err(error)) => return Err(error.into()),
+            (Err(denial), _) => {
+                self.cancel(WatchResponse { cancel_reason: Status::from(denial).to_string(), ..self.response(id, 0) });
+                return Ok(());
+            }
+        };
+        open.is_quiet = open.is_quiet.and(Some(false));
+        let limit = if open.fragments { FRAGMENT } else { usize::MAX };
+        self.sent = self.sent.max(events.last().map_or(0, revision_of));
+        let (mut response, mut bytes) = (self.response(id, revision), 0);
+        for event in events {
+            if bytes > 0 && bytes + event.encoded_len() > limit {
+                let events = std::mem::take(&mut response.events);
+                self.ready.push_back(WatchResponse { events, fragment: true, ..response.clone() });
+                bytes = 0;
+            }
+            bytes += response.events.push_mut(event).encoded_len();
+        }
+        self.ready.push_back(response);
+        Ok(())
+    }
+
+    fn report_quiet_watches(&mut self) {
+        let (latest, mut due) = (self.call.app.keyspace.revision(), Vec::new());
+        self.next_progress = Instant::now() + PROGRESS;
+        for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_quiet.is_some()) {
+            let progress = (open.progress)().min(latest);
+            if open.is_quiet.replace(true) == Some(true) && progress >= open.start {
+                due.push((*id, progress));
+            }
+        }
+        for (id, progress) in due {
+            self.ready.push_back(self.response(id, progress));
+        }
+    }
+
+    fn answer_progress_request(&mut self) {
+        let Some((wanted, until)) = self.asked else { return };
+        let latest = self.call.app.keyspace.revision();
+        let least = self.open.values().map(|open| open.start).fold(wanted.max(self.sent), u64::max);
+        let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
+        let is_answered = common >= least && !self.open.is_empty();
+        if is_answered {
+            self.ready.push_back(self.response(NO_WATCH, common));
+        }
+        if is_answered || least > latest || self.open.is_empty() || Instant::now() >= until {
+            self.asked = None;
+        }
+    }
+}
+
+/// The events of one watch.
+struct Source {
+    call: Call,
+    watcher: Watcher,
+    /// Whether it wants puts, and whether it wants deletes.
+    wanted: [bool; 2],
+    previous: bool,
+    /// Events of a revision that is not complete yet.
+    held: Vec<Event>,
+    held_bytes: usize,
+}
+
+impl Source {
+    async fn next(&mut self) -> Batch {
+        loop {
+            for event in self.watcher.next().await? {
+                if self.wanted[usize::from(event.current.is_none())] {
+                    self.held_bytes +=
+                        size_of::<Event>() + self.held.push_mut(message(&event, self.previous)).encoded_len();
+                }
+            }
+            let progress = self.watcher.progress();
+            let complete = self.held.partition_point(|event| revision_of(event) <= progress);
+            if complete > 0 {
+                let rest = self.held.split_off(complete);
+                self.held_bytes = 0;
+                return Ok((std::mem::replace(&mut self.held, rest), progress));
+            }
+            if self.call.app.events.has_room(self.held_bytes).is_err() {
+                // The revision is too large for the memory of watches. This error makes the client read the keys again.
+                return Err(Rejection::Compacted { oldest: progress + 2 }.into());
+            }
+        }
+    }
+}
+
+fn message(event: &kv::Event, previous: bool) -> Event {
+    let (kind, kv) = match event.current.clone() {
+        Some(current) => (EventType::PUT, key_value(event.key.clone(), current)),
+        None => {
+            // The key is a slice of the history, which has the deleted value too.
+            let key = Bytes::copy_from_slice(&event.key);
+            (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() })
+        }
+    };
+    let prev_kv = event.previous.clone().filter(|_| previous).map(|found| key_value(event.key.clone(), found));
+    Event { kind, kv: Some(kv), prev_kv }
+}
+
+fn revision_of(event: &Event) -> u64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision as u64)
+}

@@ -1,0 +1,121 @@
+//! etcd's API over HTTP/1.1: the JSON gateway under `/v3/`, `/version` and `/health`.
+
+use std::sync::Arc;
+
+use actix_web::http::StatusCode;
+use actix_web::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use muster_etcd::{Code, Method, Status, grpc};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::{answer, body};
+use crate::api::AppState;
+use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
+
+/// `GET /version`.
+pub(super) fn version() -> HttpResponse {
+    answer::ok(&json!({ "etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION }))
+}
+
+/// `GET /health`: the checks of `/readyz`, without those that the query leaves out.
+pub(super) fn health(app: &AppState, request: &HttpRequest) -> HttpResponse {
+    let has = |parameter| request.query_string().split('&').any(|given| given == parameter);
+    let counts = |name: &str| !(name == "disk" && has("exclude=NOSPACE") || name != "disk" && has("serializable=true"));
+    match app.admin.health_checks().into_iter().find(|(name, check)| !check.ok && counts(name)) {
+        None => answer::ok(&json!({ "health": "true", "reason": "" })),
+        Some((_, check)) => {
+            answer::json(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": check.message }))
+        }
+    }
+}
+
+/// `POST /v3/{call}`.
+pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, path: &str) -> HttpResponse {
+    let Some(method) = Method::of_json(path) else {
+        return failed(&Status { code: Code::NotFound, ..etcd::unknown_method(request.path()) }, false);
+    };
+    let answered = async {
+        match call(app, request, payload, method).await? {
+            Reply::One(response) => {
+                Ok(HttpResponse::Ok().body(app.outgoing.body(response).map_err(|_| Status::TIMEOUT)?))
+            }
+            Reply::Many(pieces) if !method.streams() => Ok(HttpResponse::Ok().streaming(pieces)),
+            Reply::Many(responses) => {
+                let lines =
+                    responses.map(|line| line.unwrap_or_else(|status| format!("{}\n", error(&status, true)).into()));
+                match method {
+                    Method::Watch | Method::Observe => {
+                        muster_listener::endless_chunks(HttpResponse::Ok(), lines.boxed_local())
+                            .map_err(|_| Status::OVERLOADED)
+                    }
+                    _ => Ok(HttpResponse::Ok().streaming(lines.map(Ok::<_, Status>))),
+                }
+            }
+        }
+    };
+    let mut response = tokio::select! {
+        answered = answered => answered.unwrap_or_else(|status| failed(&status, method.streams())),
+        // A client that waits for a lock must leave the queue when it goes away.
+        () = muster_listener::client_left(request), if matches!(method, Method::Lock | Method::Campaign) => {
+            failed(&Status::new(Code::Canceled, "the client has closed the connection"), false)
+        }
+    };
+    response.headers_mut().insert(CONTENT_TYPE, answer::JSON);
+    response
+}
+
+async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, method: Method) -> Result<Reply, Status> {
+    let (body, _share) = body::read(app, request, payload, app.max_request_size() / 3 * 4).await.map_err(|error| {
+        match error.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
+            StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
+            _ => Status::new(Code::InvalidArgument, error.body().error.message),
+        }
+    })?;
+    let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
+    let head = Head {
+        method,
+        codec: Codec::Json,
+        proof: header(AUTHORIZATION.as_str()).or_else(|| header("grpc-metadata-token")),
+        peer: muster_listener::peer(request),
+        timeout: header("grpc-timeout").and_then(grpc::timeout),
+        needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),
+    };
+    let requests = if etcd::converses(method) {
+        Requests::Many(stream::iter(objects(body)).map(Ok).boxed_local())
+    } else {
+        Requests::One(body)
+    };
+    // The call takes a place of its own.
+    let _aside = app.admission.await_client();
+    etcd::answer(app, head, requests).await
+}
+
+/// Splits a body into its JSON values. The last piece may be invalid.
+fn objects(mut body: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let mut values = serde_json::Deserializer::from_slice(&body).into_iter::<IgnoredAny>();
+        let end = if values.next()?.is_ok() { values.byte_offset() } else { body.len() };
+        Some(body.split_to(end))
+    })
+}
+
+fn failed(status: &Status, in_stream: bool) -> HttpResponse {
+    answer::json(
+        StatusCode::from_u16(status.code.http()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        &error(status, in_stream),
+    )
+}
+
+/// An error with the fields of etcd 3.5 and those of 3.6, because each client reads only some.
+fn error(Status { code, message }: &Status, in_stream: bool) -> serde_json::Value {
+    if !in_stream {
+        return json!({ "error": message, "code": *code as u8, "message": message });
+    }
+    let text = StatusCode::from_u16(code.http()).ok().and_then(|status| status.canonical_reason());
+    json!({ "error": { "grpc_code": *code as u8, "code": *code as u8, "http_code": code.http(), "message": message, "http_status": text } })
+}

@@ -1,0 +1,122 @@
+//! `/users` and `/login`.
+
+use std::time::Duration;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_client::api::quantity::Span;
+use muster_client::api::users::{self as json, Change, ROOT, Scope, Token, TokenRequest};
+use muster_client::api::{ErrorCode, Key};
+
+use super::error::ApiError;
+use super::query::{self, Query};
+use super::{answer, body, caller};
+use crate::api::AppState;
+use crate::api::gate::Level;
+use crate::kv::Keys;
+use crate::kv::users::{Permission, Secrets, UserChange};
+
+const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
+const LONGEST_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// 16 KiB hold a permission with two of the longest keys, however they are escaped.
+const LONGEST_CHANGE: usize = 16 << 10;
+
+/// `GET` and `HEAD /users`.
+pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::parse(request.query_string())?.finish()?;
+    app.gate.catch_up().await;
+    let (caller, all) = (caller(request), app.gate.users());
+    let only = app.gate.limited(&caller)?.map(|(_, name)| name);
+    let users = all.users.iter().filter(|(name, _)| only.is_none_or(|only| only == *name));
+    let is_shown = |role: &String| only.is_none() || users.clone().any(|(_, user)| user.roles.contains(role));
+    let roles = all.roles.iter().filter(|(name, _)| is_shown(name));
+    Ok(answer::ok(&json::Users {
+        enabled: all.enabled,
+        roles: roles.map(|(name, given)| (name.clone(), given.iter().map(Permission::to_json).collect())).collect(),
+        users: users
+            .map(|(name, user)| {
+                (name.clone(), json::User { roles: user.roles.clone(), has_password: user.secrets.hash.is_some() })
+            })
+            .collect(),
+    }))
+}
+
+/// `POST /users`.
+pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let (timeout, caller) = (Query::only_timeout(request)?, caller(request));
+    let (change, _share) = body::json(app, request, payload, LONGEST_CHANGE).await?;
+    app.gate.catch_up().await;
+    app.gate.allow(&caller, Level::Root)?;
+    let secrets = async |password: Option<String>| match password {
+        Some(password) => app.gate.logins.hash(password).await.map(|hash| Secrets::new(Some(hash))),
+        None => Ok(Secrets::new(None)),
+    };
+    let changes = match change {
+        Change::AddUser { user, .. } if user.contains(':') => {
+            return Err(ApiError::bad_request(
+                "the name of a user cannot have a colon, which ends it in `Authorization: Basic`",
+            ));
+        }
+        Change::AddUser { user, password } if app.gate.users().users.is_empty() => {
+            if user != ROOT {
+                return Err(ApiError::new(
+                    ErrorCode::Conflict,
+                    "the first user must be `root`, because requests need a user from then on",
+                ));
+            }
+            if password.is_none() && caller.name() != Some(ROOT) {
+                let why =
+                    "`root` without a password needs a client certificate with that name; send this request with it";
+                return Err(ApiError::new(ErrorCode::Conflict, why));
+            }
+            vec![
+                UserChange::AddUser(user.clone(), secrets(password).await?),
+                UserChange::GrantRole(user, ROOT.to_owned()),
+                UserChange::Enable(true),
+            ]
+        }
+        Change::AddUser { user, password } => vec![UserChange::AddUser(user, secrets(password).await?)],
+        Change::DeleteUser { user } => vec![UserChange::DeleteUser(user)],
+        Change::SetPassword { user, password } => vec![UserChange::SetPassword(user, secrets(Some(password)).await?)],
+        Change::GrantRole { user, role } => vec![UserChange::GrantRole(user, role)],
+        Change::RevokeRole { user, role } => vec![UserChange::RevokeRole(user, role)],
+        Change::AddRole { role } => vec![UserChange::AddRole(role)],
+        Change::DeleteRole { role } => vec![UserChange::DeleteRole(role)],
+        Change::Allow { role, permission: json::Permission { access, keys: scope, keyspace } } => {
+            vec![UserChange::Allow(role, Permission { access, space: keyspace, keys: keys(scope)? })]
+        }
+        Change::Disallow { role, keys: scope, keyspace } => vec![UserChange::Disallow(role, keyspace, keys(scope)?)],
+        Change::Enable(enabled) => vec![UserChange::Enable(enabled)],
+    };
+    app.gate.change(&caller, changes, timeout).await?;
+    Ok(answer::ok(&serde_json::json!({ "enabled": app.gate.is_enabled() })))
+}
+
+/// `POST /login`.
+pub(super) async fn login(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    Query::only_timeout(request)?;
+    let (TokenRequest { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
+    let ttl = ttl.unwrap_or(Span(DEFAULT_TTL));
+    if !(Duration::from_secs(1)..=LONGEST_TTL).contains(&ttl.0) {
+        return Err(ApiError::bad_request(format!("invalid `ttl` {ttl}: it must be 1s to {}", Span(LONGEST_TTL))));
+    }
+    match caller(request).with_password() {
+        Some(login) => Ok(answer::ok(&Token { token: login.token(ttl.0, false), ttl })),
+        // A stolen token must not be able to renew itself.
+        None if app.gate.is_enabled() => {
+            Err(ApiError::new(ErrorCode::Forbidden, "a login needs a name and a password"))
+        }
+        None => Err(ApiError::new(ErrorCode::Conflict, "this cluster needs no user, so there are no tokens")),
+    }
+}
+
+fn keys(scope: Scope) -> Result<Keys, ApiError> {
+    let bound = |name, key| query::bound(name, key).map(Into::into);
+    Ok(match scope {
+        Scope::Key(key) => Keys::One(Key::new(key)?.into()),
+        Scope::Prefix(prefix) => Keys::Prefix(bound("prefix", prefix)?),
+        Scope::Range { start, end } => {
+            Keys::Range { start: bound("start", start)?, end: end.map(|end| bound("end", end)).transpose()? }
+        }
+    })
+}

@@ -1,0 +1,196 @@
+//! Passwords and tokens: the proofs that a client is a user.
+//!
+//! ```text
+//! token = base64(u64 end in seconds since 1970 and whether it slides, name) . base64(HMAC-SHA-256 of that, with the user's secret)
+//! ```
+//!
+//! Every node can check a token without asking another one. A node remembers each proof for five minutes after its last
+//! use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use muster_cluster::world;
+use parking_lot::Mutex;
+use ring::hmac::{self, HMAC_SHA256};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::gate::Denial;
+use crate::kv::users::Users;
+
+/// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
+const COST: u32 = 10;
+/// A hash from a client may have up to 2^14 rounds, which take a second.
+const HIGHEST_COST: u32 = 14;
+/// bcrypt ignores the rest of a longer password.
+const LONGEST_PASSWORD: usize = 72;
+/// 256 passwords may wait for their hash. Beyond that, the node refuses them.
+const MOST_WAITING: usize = 256;
+const REMEMBERED: Duration = Duration::from_secs(300);
+/// 16,384 proofs are remembered. Beyond that, a node checks them again.
+const MOST_REMEMBERED: usize = 1 << 14;
+
+/// A user whose proof was right.
+#[derive(Debug, Clone)]
+pub(super) struct Login {
+    pub(super) name: Arc<str>,
+    signer: [u8; 32],
+    /// Whether the proof was a password.
+    pub(super) has_password: bool,
+}
+
+/// Checks proofs.
+#[derive(Debug)]
+pub(super) struct Logins {
+    /// By a keyed hash of the proof, so that memory holds no password. The time is the end of its validity.
+    remembered: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
+    pepper: hmac::Key,
+    /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
+    threads: Arc<Semaphore>,
+    waiting: AtomicUsize,
+}
+
+impl Login {
+    /// Whether the user still exists, with the same password.
+    pub(super) fn is_current(&self, users: &Users) -> bool {
+        users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer)
+    }
+
+    /// Makes a token. If it `slides`, it lives beyond its `ttl` on each node that keeps getting it.
+    pub(super) fn token(&self, ttl: Duration, slides: bool) -> String {
+        let end = (world::wall_clock() + ttl).as_secs() << 1 | u64::from(slides);
+        let claim = [&end.to_be_bytes(), self.name.as_bytes()].concat();
+        let signature = hmac::sign(&hmac::Key::new(HMAC_SHA256, &self.signer), &claim);
+        format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
+    }
+}
+
+impl Logins {
+    pub(super) fn new() -> Self {
+        let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).max(1));
+        Self {
+            remembered: Mutex::default(),
+            pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
+            threads: Arc::new(Semaphore::new(threads)),
+            waiting: AtomicUsize::new(0),
+        }
+    }
+
+    /// The user of a proof that was checked lately.
+    pub(super) fn recall(&self, proof: &[u8], users: &Users) -> Option<Login> {
+        let (key, now) = (hmac::sign(&self.pepper, proof), Instant::now());
+        let mut remembered = self.remembered.lock();
+        let (login, end) =
+            remembered.get_mut(key.as_ref()).filter(|(login, end)| now < *end && login.is_current(users))?;
+        *end = now + REMEMBERED;
+        Some(login.clone())
+    }
+
+    fn remember(&self, proof: &[u8], login: &Login) {
+        let (mut remembered, now) = (self.remembered.lock(), Instant::now());
+        if remembered.len() >= MOST_REMEMBERED {
+            // This keeps those that were used in the last minute, up to half of the room.
+            let mut room = 0..MOST_REMEMBERED / 2;
+            remembered.retain(|_, (_, end)| now + REMEMBERED < *end + Duration::from_secs(60) && room.next().is_some());
+        }
+        remembered.insert(hmac::sign(&self.pepper, proof).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
+    }
+
+    /// The user of a valid token, which may follow `Bearer`.
+    pub(super) fn check_token(&self, proof: &[u8], users: &Users) -> Option<Login> {
+        let (claim, signature) =
+            str::from_utf8(after_scheme(proof, "Bearer ").unwrap_or(proof)).ok()?.split_once('.')?;
+        let (claim, signature) = (URL_SAFE_NO_PAD.decode(claim).ok()?, URL_SAFE_NO_PAD.decode(signature).ok()?);
+        let (end, name) = claim.split_first_chunk()?;
+        let (end, name) = (u64::from_be_bytes(*end), str::from_utf8(name).ok()?);
+        let signer = users.users.get(name)?.secrets.signer;
+        hmac::verify(&hmac::Key::new(HMAC_SHA256, &signer), &claim, &signature).ok()?;
+        let login = (world::wall_clock().as_secs() <= end >> 1).then(|| Login {
+            name: name.into(),
+            signer,
+            has_password: false,
+        })?;
+        if end & 1 == 1 {
+            self.remember(proof, &login);
+        }
+        Some(login)
+    }
+
+    /// The user of `Basic` and a name with its password, if the password is right.
+    pub(super) async fn check_password(
+        &self,
+        name: &str,
+        password: &str,
+        users: &Users,
+    ) -> Result<Option<Login>, Denial> {
+        let proof = format!("Basic {}", STANDARD.encode(format!("{name}:{password}")));
+        // The names `a:b` and `a` could have the same proof.
+        let recall = || self.recall(proof.as_bytes(), users).filter(|login| *login.name == *name);
+        if let Some(login) = recall() {
+            return Ok(Some(login));
+        }
+        let turn = self.turn().await?;
+        // The requests of a new client often arrive together.
+        if let Some(login) = recall() {
+            return Ok(Some(login));
+        }
+        let secrets = users.users.get(name).map(|user| &user.secrets);
+        let (password, hash) = (password.to_owned(), secrets.and_then(|secrets| secrets.hash.clone()));
+        let check = move || {
+            let is_right = match hash {
+                Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
+                // This takes as long, so the time does not tell which users exist.
+                None => bcrypt::hash(&password, COST).is_ok_and(|_| false),
+            };
+            (is_right && password.len() <= LONGEST_PASSWORD, turn)
+        };
+        let (is_right, _turn) = world::spawn_blocking(check).await.map_err(|_| Denial::Overloaded)?;
+        let login = secrets.filter(|_| is_right).map(|secrets| Login {
+            name: name.into(),
+            signer: secrets.signer,
+            has_password: true,
+        });
+        login.iter().for_each(|login| self.remember(proof.as_bytes(), login));
+        Ok(login)
+    }
+
+    /// Hashes a new password.
+    pub(super) async fn hash(&self, password: String) -> Result<String, Denial> {
+        if !(1..=LONGEST_PASSWORD).contains(&password.len()) {
+            return Err(Denial::Invalid("a password has 1 to 72 bytes"));
+        }
+        let turn = self.turn().await?;
+        let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), turn)).await;
+        hashed.ok().and_then(|(hash, _)| hash.ok()).ok_or(Denial::Overloaded)
+    }
+
+    async fn turn(&self) -> Result<OwnedSemaphorePermit, Denial> {
+        let _place = super::admission::take(&self.waiting, 1, MOST_WAITING).map_err(|_| Denial::Overloaded)?;
+        self.threads.clone().acquire_owned().await.map_err(|_| Denial::Overloaded)
+    }
+}
+
+/// The name and the password in `Basic ...`.
+pub(super) fn basic(proof: &[u8]) -> Option<(String, String)> {
+    let both = String::from_utf8(STANDARD.decode(after_scheme(proof, "Basic ")?).ok()?).ok()?;
+    both.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
+}
+
+fn after_scheme<'a>(proof: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+    let (given, rest) = proof.split_at_checked(scheme.len())?;
+    given.eq_ignore_ascii_case(scheme.as_bytes()).then_some(rest)
+}
+
+/// Checks a hash that a client has made, in base64.
+pub(super) fn given_hash(text: &str) -> Result<String, Denial> {
+    let hash = STANDARD.decode(text).ok().and_then(|hash| String::from_utf8(hash).ok());
+    let is_valid =
+        |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= HIGHEST_COST);
+    hash.filter(is_valid)
+        .ok_or(Denial::Invalid("`hashedPassword` must be a bcrypt hash with a cost of at most 14, in base64"))
+}

@@ -1,0 +1,125 @@
+//! Backups of the log keyspace: its keys at one revision, with the leases, the users and the settings.
+//!
+//! ```text
+//! "MUSTRBAK", u16 format version
+//! the head, then each item     u32 length, postcard
+//! zeros                        up to a multiple of 512 bytes, which `etcdctl snapshot save` expects
+//! SHA-256 of all that
+//! ```
+//!
+//! The format does not depend on the engine, so every later release can read it. A backup has neither the history nor
+//! the keys of the ring.
+
+mod bolt;
+mod etcd;
+#[cfg(test)]
+pub(crate) mod fuzz;
+pub mod restore;
+
+use std::io::{self, Read};
+use std::ops::ControlFlow::{self, Continue};
+
+use bytes::Bytes;
+use muster_cluster::world;
+use ring::digest::{Context, SHA256};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::kv::users::Users;
+use crate::kv::{LeaseId, ReadError, Versioned};
+use crate::storage::state::Reader;
+
+const MAGIC: &[u8; 8] = b"MUSTRBAK";
+const VERSION: u16 = 1;
+/// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
+const PIECE: usize = 256 << 10;
+/// 32 MiB: twice the largest value.
+const LONGEST_ITEM: usize = 32 << 20;
+
+/// What a backup says about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Head {
+    /// `None` for a snapshot of etcd.
+    cluster: Option<Uuid>,
+    revision: u64,
+    /// When it was made, in seconds since 1970; 0: that is not known.
+    made: u64,
+}
+
+/// A part of a backup. Leases come before their keys. New variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// The last item.
+    End,
+    /// A name and a value of the replicated configuration.
+    Setting(String, String),
+    /// All users and roles.
+    Users(Users),
+    /// A lease.
+    Lease {
+        /// Its id.
+        id: LeaseId,
+        /// Its time to live, in milliseconds.
+        ttl_ms: u64,
+        /// Whether a put with a TTL created it.
+        is_of_a_key: bool,
+    },
+    /// A key. `None` deletes it, which only the history in a snapshot of etcd does.
+    Key(Bytes, Option<Versioned>),
+}
+
+/// Writes a backup in pieces, until `send` breaks. Blocks.
+pub(crate) fn write(
+    reader: &Reader,
+    cluster: Option<Uuid>,
+    mut send: impl FnMut(Bytes) -> ControlFlow<()>,
+) -> Result<(), ReadError> {
+    let (mut pending, mut sum, mut sent) = ([&MAGIC[..], &VERSION.to_le_bytes()].concat(), Context::new(&SHA256), 0);
+    append(&Head { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending);
+    let mut send_all = |bytes: Vec<u8>| {
+        let bytes = Bytes::from(bytes);
+        bytes.chunks(PIECE).try_for_each(|piece| send(bytes.slice_ref(piece)))
+    };
+    reader.export(|item| {
+        append(&item, &mut pending);
+        if pending.len() < PIECE {
+            return Continue(());
+        }
+        sum.update(&pending);
+        sent += pending.len();
+        send_all(std::mem::take(&mut pending))
+    })?;
+    append(&Item::End, &mut pending);
+    pending.resize((sent + pending.len()).next_multiple_of(512) - sent, 0);
+    sum.update(&pending);
+    pending.extend_from_slice(sum.finish().as_ref());
+    let _ = send_all(pending);
+    Ok(())
+}
+
+fn append(record: &impl Serialize, into: &mut Vec<u8>) {
+    let bytes = postcard::to_stdvec(record).unwrap_or_default();
+    into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    into.extend_from_slice(&bytes);
+}
+
+/// Reads the beginning of a backup. `None`: the file is something else.
+fn read_head(file: &mut impl Read) -> io::Result<Option<Head>> {
+    let mut first = Vec::new();
+    file.take(10).read_to_end(&mut first)?;
+    match first.strip_prefix(MAGIC) {
+        None => Ok(None),
+        Some(version) if version == VERSION.to_le_bytes() => read(file).map(Some),
+        Some(_) => Err(io::Error::other("a newer release has written it; restore it with that release")),
+    }
+}
+
+/// Reads the head or an item.
+fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
+    let mut length = [0; 4];
+    file.read_exact(&mut length)?;
+    let mut bytes = Vec::new();
+    file.take(u64::from(u32::from_le_bytes(length)).min(LONGEST_ITEM as u64)).read_to_end(&mut bytes)?;
+    postcard::from_bytes(&bytes).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
+}
