@@ -1,0 +1,115 @@
+# promtool test rules alerts.test.yaml
+#
+# Each test compares all firing alerts, so it also shows that the other rules stay quiet.
+rule_files: [alerts.yaml]
+tests:
+  - name: the leader loses one follower, and then its majority
+    interval: 1m
+    input_series:
+      - {series: 'up{job="muster", instance="a"}', values: 1x40}
+      - {series: 'up{job="muster", instance="b"}', values: 1x14 0x25}
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x29 0x10}
+      - {series: 'muster_failures_tolerated{job="muster", instance="a"}', values: 1x14 0x25}
+    promql_expr_test:
+      - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 29m
+        exp_samples:
+          - {labels: '{alertname="MusterNodeDown", instance="b"}', value: 1}
+          - {labels: '{alertname="MusterNoFailureTolerated"}', value: 1}
+      - expr: *firing
+        eval_time: 32m
+        exp_samples:
+          - {labels: '{alertname="MusterNodeDown", instance="b"}', value: 1}
+          - {labels: '{alertname="MusterNoFailureTolerated"}', value: 1}
+          - &no-leader {labels: '{alertname="MusterNoLeader"}', value: 1}
+
+  - name: no node leads
+    interval: 1m
+    input_series:
+      - {series: 'up{job="muster", instance="a"}', values: 1x5}
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 0x5}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: []}
+      - {expr: *firing, eval_time: 2m, exp_samples: [*no-leader]}
+
+  # The tests below have no targets, so MusterNoLeader fires in all of them.
+  - name: a rolling restart is quiet, and more elections are not
+    interval: 1m
+    input_series:
+      - {series: 'muster_raft_term{job="muster", instance="a"}', values: 1 2 3 4x20 5+1x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 32m
+        exp_samples: [*no-leader, {labels: '{alertname="MusterFrequentElections"}', value: 1}]
+
+  - name: disks are full, low, slow or stalled
+    interval: 1m
+    input_series:
+      - {series: 'muster_disk_full{job="muster", instance="ok"}', values: 0x20}
+      - {series: 'muster_disk_free_bytes{job="muster", instance="ok"}', values: 2000000000x20}
+      - {series: 'muster_disk_sync_seconds{job="muster", instance="ok", quantile="0.99"}', values: 0.05x20}
+      - {series: 'muster_disk_stalled_seconds{job="muster", instance="ok"}', values: 0x20}
+      - {series: 'muster_disk_full{job="muster", instance="full"}', values: 1x20}
+      - {series: 'muster_disk_free_bytes{job="muster", instance="low"}', values: 1073741824x20}
+      - {series: 'muster_disk_sync_seconds{job="muster", instance="slow", quantile="0.99"}', values: 0.2x20}
+      - {series: 'muster_disk_stalled_seconds{job="muster", instance="stalled"}', values: 1+60x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - *no-leader
+          - {labels: '{alertname="MusterDiskFull", instance="full"}', value: 1}
+          - {labels: '{alertname="MusterDiskLow", instance="low"}', value: 1}
+          - {labels: '{alertname="MusterDiskSlow", instance="slow"}', value: 1}
+          - {labels: '{alertname="MusterDiskSlow", instance="stalled"}', value: 1}
+    alert_rule_test:
+      - alertname: MusterDiskLow
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: muster, instance: low, severity: warning}
+            exp_annotations:
+              summary: low has only 1GiB of free disk space.
+              description: Enlarge the disk, delete keys, or lower `muster config history-size`.
+
+  - name: server errors count, and probes and client errors do not
+    interval: 1m
+    input_series:
+      - {series: 'muster_http_requests_total{job="muster", instance="ok", route="/readyz", status="5xx"}', values: 0+30x20}
+      - {series: 'muster_http_requests_total{job="muster", instance="ok", route="/txn", status="4xx"}', values: 0+30x20}
+      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="2xx"}', values: 0+90x20}
+      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="5xx"}', values: 0+10x20}
+      - {series: 'muster_etcd_requests_total{job="muster", instance="ok", method="Range", code="OutOfRange"}', values: 0+30x20}
+      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="OK"}', values: 0+90x20}
+      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="Unavailable"}', values: 0+10x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - *no-leader
+          - {labels: '{alertname="MusterHttpErrors", instance="bad"}', value: 1}
+          - {labels: '{alertname="MusterEtcdErrors", instance="bad"}', value: 1}
+
+  - name: one isolated node does not make the ring unavailable
+    interval: 1m
+    input_series:
+      - {series: 'muster_ring_unavailable_slots{job="muster", instance="a"}', values: 256x20}
+      - {series: 'muster_ring_unavailable_slots{job="muster", instance="b"}', values: 0x9 12x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 13m
+        exp_samples: [*no-leader, {labels: '{alertname="MusterRingUnavailable"}', value: 1}]
+
+  - name: a few wrong passwords are quiet, and a stream of them is not
+    interval: 1m
+    input_series:
+      - {series: 'muster_auth_failures_total{job="muster", instance="a"}', values: 0+1x20 80+60x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: [*no-leader, {labels: '{alertname="MusterAuthFailures"}', value: 1}]

@@ -1,0 +1,98 @@
+# These rules expect one scrape job for each cluster, named `muster`. For other names, change each job="muster".
+groups:
+  - name: muster
+    rules:
+      - alert: MusterNoLeader
+        expr: |
+          (count by (job) (up{job="muster"}) or absent(up{job="muster"}))
+          unless on (job) muster_has_leader == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.job }} has a leader."
+          description: Writes probably fail. Run `muster doctor` and start the missing nodes. If most disks are lost, follow docs/recovery.md.
+
+      - alert: MusterNodeDown
+        expr: up{job="muster"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          description: Read the node's log and start it again. If its disk is lost, run `muster remove` and start an empty node.
+
+      # Remove this rule for a cluster of one or two nodes, where it always fires.
+      - alert: MusterNoFailureTolerated
+        expr: max by (job) (muster_failures_tolerated and muster_raft_leader == 1) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} stops taking writes if one more voter fails."
+          description: Pause all maintenance. Find the missing voter with `muster members`, and start or replace it.
+
+      - alert: MusterFrequentElections
+        expr: max by (job) (changes(muster_raft_term[15m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} had more than five elections in 15 minutes."
+          description: Look for slow disks, packet loss and CPU throttling. If you cannot remove the cause, raise --election-timeout.
+
+      - alert: MusterDiskFull
+        expr: muster_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses new values, because its disk is full."
+          description: Enlarge the disk or delete keys. The node takes values again once there is space.
+
+      # A node needs up to 768 MiB of free space. Lower the threshold for disks below 4 GiB.
+      - alert: MusterDiskLow
+        expr: muster_disk_free_bytes < 1.5 * 2^30
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space."
+          description: Enlarge the disk, delete keys, or lower `muster config history-size`.
+
+      - alert: MusterDiskSlow
+        expr: max without (quantile) (muster_disk_sync_seconds{quantile="0.99"}) > 0.1 or muster_disk_stalled_seconds > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs or needs more than 100 ms for a sync."
+          description: Elections can fail at this speed. Stop other load on the disk, or move the node to a faster disk.
+
+      - alert: MusterHttpErrors
+        expr: |
+          sum by (job, instance) (rate(muster_http_requests_total{route!~"/livez|/readyz|/metrics", status="5xx"}[5m]))
+            / sum by (job, instance) (rate(muster_http_requests_total{route!~"/livez|/readyz|/metrics"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its HTTP requests."
+          description: Run `muster doctor` and read the node's log.
+
+      - alert: MusterEtcdErrors
+        expr: |
+          sum by (job, instance) (rate(muster_etcd_requests_total{code=~"Unavailable|ResourceExhausted|DeadlineExceeded|Internal|Unknown|DataLoss"}[5m]))
+            / sum by (job, instance) (rate(muster_etcd_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its etcd requests."
+          description: Run `muster doctor`. If the code is ResourceExhausted, check the disk and reduce the load.
+
+      - alert: MusterRingUnavailable
+        expr: min by (job) (muster_ring_unavailable_slots) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} slots of the ring of {{ $labels.job }} have no live majority."
+          description: Requests for their keys fail. Find the missing owners with `muster ring`, and start them.
+
+      - alert: MusterAuthFailures
+        expr: sum by (job) (rate(muster_auth_failures_total[5m])) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of {{ $labels.job }} keep failing to authenticate."
+          description: Look for a client with an old password. If there is none, restrict access to the client port.
