@@ -48,7 +48,7 @@ pub async fn run(program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
     finish(Command::new(binaries::program(program)), program, args, input).await
 }
 
-async fn finish(mut command: Command, program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
+pub(crate) async fn finish(mut command: Command, program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MUSTER_")) {
         command.env_remove(name);
     }

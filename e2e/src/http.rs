@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use muster_client::api::{ErrorBody, ErrorDetail, header};
+use muster_client::http::Credentials;
 use reqwest::{Client, Method, RequestBuilder};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -48,12 +49,22 @@ pub struct Lost {
 
 impl Default for Http {
     fn default() -> Self {
-        let builder = Client::builder().timeout(TIMEOUT).no_proxy().redirect(reqwest::redirect::Policy::none());
-        Self { client: builder.build().expect("an HTTP client") }
+        Self::with(&Credentials::default())
     }
 }
 
+/// The settings of a client with these certificates, without a time limit.
+pub fn builder(credentials: &Credentials) -> reqwest::ClientBuilder {
+    let tls = credentials.tls().expect("the certificates can be read");
+    Client::builder().tls_backend_preconfigured(tls).no_proxy().redirect(reqwest::redirect::Policy::none())
+}
+
 impl Http {
+    /// A client with these certificates.
+    pub fn with(credentials: &Credentials) -> Self {
+        Self { client: builder(credentials).timeout(TIMEOUT).build().expect("an HTTP client") }
+    }
+
     /// `GET`.
     pub fn get(&self, url: impl AsRef<str>) -> Call {
         self.call(Method::GET, url.as_ref())
@@ -79,7 +90,8 @@ impl Http {
         self.call(Method::POST, url.as_ref()).map(|request| request.json(body))
     }
 
-    fn call(&self, method: Method, url: &str) -> Call {
+    /// Any method, without a body.
+    pub fn call(&self, method: Method, url: &str) -> Call {
         Call { request: self.client.request(method.clone(), url), shown: format!("{method} {url}") }
     }
 }

@@ -21,6 +21,7 @@ pub mod clock;
 pub mod cluster;
 pub mod disk;
 pub mod drive;
+pub mod etcd;
 pub mod faults;
 pub mod figures;
 pub mod firewall;

@@ -1,12 +1,15 @@
 //! All end-to-end tests, in one program: it is built in a fraction of the time that one program for each file takes.
 
 mod assembly;
+mod backup;
 mod cli;
 mod clocks;
 mod coordination;
 mod crash_at_sync;
+mod deploy;
 mod disks;
 mod distance;
+mod etcd;
 mod failover;
 mod founding;
 mod full_disks;
@@ -26,10 +29,12 @@ mod recovery;
 mod refusals;
 mod ring;
 mod ring_growth;
+mod roles;
 mod slow_link;
 mod small_disks;
 mod snapshot;
 mod stalled_leader;
+mod tls;
 mod torture;
 mod upgrade;
 mod wire;

@@ -29,13 +29,13 @@ pub(super) struct HttpDoor {
 }
 
 impl HttpDoor {
-    fn url(&self, node: usize, path: &str) -> String {
+    pub(super) fn url(&self, node: usize, path: &str) -> String {
         let all = self.addresses.all();
         format!("{}{path}", all[node % all.len()])
     }
 
     async fn watch_plainly(&self, url: String, from: u64, mut tell: impl FnMut(Message)) -> Option<()> {
-        let client = reqwest::Client::builder().no_proxy().build().expect("a client");
+        let client = crate::http::builder(&Default::default()).build().expect("a client");
         // As a browser resumes.
         let mut response = client.get(url).header("Last-Event-ID", from - 1).send().await.ok()?;
         let mut text = Vec::new();

@@ -10,6 +10,7 @@ pub(crate) mod ballast;
 pub mod client;
 pub mod coordination;
 mod door;
+mod grpc_door;
 pub mod operation;
 pub mod record;
 mod replay;

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use super::client::{Control, Way, Worker};
 use super::coordination;
 use super::door::HttpDoor;
+use super::grpc_door::GrpcDoor;
 use super::operation::{Call, Freshness};
 use super::record::{Injection, Record, Recorder};
 use super::replay::replay;
@@ -343,6 +344,10 @@ impl Clients {
                     () = coordination::watch_throughout(&library), if client == 0 => {}
                 }
             }));
+        }
+        if coordinates(plan) {
+            let (grpc, seed, stop) = (GrpcDoor(door(world, None)), plan.seed, Arc::clone(&stop));
+            tasks.push(tokio::spawn(async move { coordination::work(&grpc, seed, COORDINATORS, &stop).await }));
         }
         Self { stop, tasks, recorder }
     }

@@ -1,0 +1,130 @@
+//! TLS and client certificates, for nodes, the registry, the command line and etcdctl. `openssl` makes the certificates.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::fs;
+use std::io::{Read, Write};
+use std::path::Path;
+use std::process::Command;
+
+use muster_client::http::Credentials;
+use muster_e2e::cli::{muster, muster_reading, run};
+use muster_e2e::cluster::SOON;
+use muster_e2e::etcd::etcdctl;
+use muster_e2e::{Http, Plan, eventually};
+
+/// Makes `NAME.pem` and `NAME.key`. Without a signer, it is an authority.
+fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
+    let mut args = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test/CN={name} -keyout {name}.key -out {name}.pem"
+    );
+    if let Some(ca) = signer {
+        args +=
+            &format!(" -CA {ca}.pem -CAkey {ca}.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{ip}");
+    }
+    let made = Command::new("openssl").args(args.split(' ')).current_dir(dir).output().expect("openssl is installed");
+    assert!(made.status.success(), "{made:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let (ca, token, cert, key) = (file("ca.pem"), file("token"), file("server.pem"), file("server.key"));
+    let tls = ["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca, "--registry-token", &token];
+    let mut cluster = Plan::new(0).without_registry().registry_args(&tls).args(&tls).lay();
+    let ip = cluster.ip.to_string();
+    fs::write(&token, "0123456789abcdef\n").unwrap();
+    for (name, signer) in [
+        ("ca", None),
+        ("other", None),
+        ("server", Some("ca")),
+        ("root", Some("ca")),
+        ("ann", Some("ca")),
+        ("stranger", Some("other")),
+    ] {
+        certificate(dir.path(), name, signer, &ip);
+    }
+    let wrong_key =
+        run("muster-node", &["--data-dir", &file("unused"), "--tls-cert", &cert, "--tls-key", &file("ann.key")], b"")
+            .await
+            .exits(1);
+    assert!(wrong_key.err.contains("ann.key: it is not the key of"), "{}", wrong_key.err);
+
+    cluster.registry.start().await;
+    let registry = cluster.registry.url().replace("http:", "https:");
+    for _ in 0..2 {
+        let node = cluster.add(&["-ra", &registry, "--registry-ca", &ca, "--bootstrap-expect", "2"]);
+        cluster.nodes[node].start().await;
+    }
+    let (plain, url) = (cluster.endpoint(0), cluster.endpoint(0).replace("http:", "https:"));
+    let by = async |user: &str, command: &[&str]| {
+        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
+        let flags = ["-r", &registry, "--registry-token", &token, "--ca", &ca, "--cert", &cert, "--key", &key];
+        muster_reading(&[&flags, command].concat(), b"").await
+    };
+    eventually("a write over TLS", SOON, async || {
+        (by("ann", &["put", "k", "v"]).await.status == Some(0)).then_some(())
+    })
+    .await;
+    by("root", &["wait", "voters=2"]).await.exits(0);
+    by("root", &["bench", "--duration", "200ms", "--keys", "10", "--connections", "2"]).await.exits(0);
+
+    // Health checks need nothing. All other calls say what they lack.
+    muster(&["ready", &plain]).await.exits(0);
+    muster(&["ready", &cluster.registry.url()]).await.exits(0);
+    assert!(muster(&["-e", &plain, "get", "k"]).await.exits(1).err.contains("needs TLS"));
+    assert!(muster(&["-e", &url, "--ca", &ca, "get", "k"]).await.exits(1).err.contains("needs a client certificate"));
+    assert!(muster(&["-e", &url, "--ca", &file("other.pem"), "get", "k"]).await.exits(5).err.contains("certificate"));
+    by("stranger", &["-e", &url, "--timeout", "1s", "get", "k"]).await.exits(5);
+    assert!(etcdctl(&plain, &["get", "k"]).await.exits(1).err.contains("needs TLS"));
+    let ann = Credentials {
+        ca: Some(ca.clone().into()),
+        identity: Some((file("ann.pem").into(), file("ann.key").into())),
+        ..Default::default()
+    };
+    assert!(Http::with(&ann).get(format!("{registry}/nodes")).expect(401).await.text().contains("--registry-token"));
+    let mut socket = std::net::TcpStream::connect(cluster.nodes[0].http()).unwrap();
+    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.write_all(b"\x16\x03\x01\0\x05hello").unwrap();
+    socket.read_to_end(&mut Vec::new()).unwrap();
+
+    // The common name is the user, in both protocols.
+    by("root", &["-e", &url, "user", "add", "root", "--no-password"]).await.exits(0);
+    let etcd_by = async |user: &str, command: &[&str]| {
+        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
+        etcdctl(&url, &[&["--cacert", &ca, "--cert", &cert, "--key", &key], command].concat()).await
+    };
+    assert!(etcd_by("root", &["member", "list"]).await.exits(0).out.contains(&url));
+    assert_eq!(etcd_by("root", &["get", "k"]).await.exits(0).out, "k\nv\n");
+    assert!(etcd_by("ann", &["get", "k"]).await.exits(1).err.contains("permission denied"));
+    Http::with(&ann).get(format!("{url}/kv/k")).expect(403).await;
+
+    // A damaged file changes nothing. A new authority replaces the old one without a restart.
+    fs::write(&cert, "half a file").unwrap();
+    eventually("the node has seen the damage", SOON, async || {
+        by("root", &["-e", &url, "--no-discovery", "status"]).await;
+        cluster.nodes[0].process.has_logged("the earlier content stays in use").then_some(())
+    })
+    .await;
+    by("root", &["-e", &url, "get", "k"]).await.exits(0);
+    let old = Http::with(&ann);
+    for (name, signer) in [("ca", None), ("server", Some("ca")), ("root", Some("ca"))] {
+        certificate(dir.path(), name, signer, &ip);
+    }
+    eventually("the new certificates work", SOON, async || {
+        (by("root", &["get", "k"]).await.status == Some(0)).then_some(())
+    })
+    .await;
+    eventually("the old certificate is refused", SOON, async || {
+        old.get(format!("{url}/kv/k")).header("Connection", "close").send().await.err()
+    })
+    .await;
+    // The nodes show their new certificate to a registry that has forgotten them.
+    cluster.registry.process.kill();
+    cluster.registry.wipe();
+    cluster.registry.start().await;
+    eventually("the nodes register again", SOON, async || {
+        (by("root", &["get", "k"]).await.status == Some(0)).then_some(())
+    })
+    .await;
+}
