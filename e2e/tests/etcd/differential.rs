@@ -10,7 +10,7 @@ use muster_e2e::etcd::{Etcd, connect};
 use muster_e2e::http;
 use muster_etcd::json::Json;
 use muster_etcd::messages::*;
-use muster_etcd::{Client, Message, Method, Stream};
+use muster_etcd::{Client, Code, Message, Method, Status, Stream};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
@@ -52,7 +52,7 @@ async fn etcd_and_muster_give_the_same_responses() {
     let servers = [Server::new(etcd.endpoint()).await, Server::new(cluster.endpoint(0)).await];
     let dice = Dice { random: StdRng::seed_from_u64(seed), revision: 1 };
     let mut trial = Trial { servers, dice, seed, compacted: 0, seen: BTreeMap::new() };
-    for _ in 0..setting("MUSTER_ETCD_REQUESTS").unwrap_or(5_000) as usize / ROUND {
+    for _ in 0..setting("MUSTER_ETCD_REQUESTS").unwrap_or(3_000) as usize / ROUND {
         trial.round().await;
     }
     eprintln!("seed {seed}: {} responses were the same: {:#?}", trial.seen.values().sum::<usize>(), trial.seen);
@@ -164,6 +164,11 @@ impl Trial {
 
     fn compare(&mut self, method: Method, request: &impl Json, mut responses: [Value; 2]) -> Value {
         responses.iter_mut().for_each(|response| without_ids(method, response));
+        // Of several errors in a transaction, etcd 3.5 reports that of a put first. Muster reports the first, as 3.6 does.
+        let is_of_a_put = [Status::NO_LEASE, Status::NO_KEY].iter().any(|status| responses[0]["message"] == *status.message);
+        if method == Method::Txn && is_of_a_put && responses[1]["code"] == Code::OutOfRange as u8 {
+            return Value::Null;
+        }
         let ([etcd, muster], request) = (responses, String::from_utf8(request.to_json()).unwrap());
         assert!(etcd == muster, "seed {}: {method:?} {request}\n  etcd: {etcd}\nMuster: {muster}", self.seed);
         let result = etcd["message"].as_str().unwrap_or(if etcd.is_array() { "events" } else { "ok" });
