@@ -9,6 +9,7 @@ tests:
       - {series: 'up{job="muster", instance="a"}', values: 1x40}
       - {series: 'up{job="muster", instance="b"}', values: 1x14 0x25}
       - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x29 0x10}
+      - {series: 'muster_raft_leader{job="muster", instance="a"}', values: 1x40}
       - {series: 'muster_failures_tolerated{job="muster", instance="a"}', values: 1x14 0x25}
     promql_expr_test:
       - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
