@@ -7,13 +7,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_client::api::txn::Operation;
-use muster_client::api::watch::Events;
+use muster_e2e::cli::{CommandOutput, muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::Answer;
 use muster_e2e::skip::not_asked_for;
-use muster_e2e::{Cluster, History, Load, Plan, binaries, eventually};
+use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use serde_json::json;
 
 /// 10 s more than programs of the previous release need to stop.
@@ -89,37 +88,22 @@ async fn serves(cluster: &Cluster, step: &str) {
     }
 }
 
-/// Checks that every node refuses transactions, and that the upgraded nodes name the others as the reason.
-async fn refuses_transactions(cluster: &Cluster, old: &[usize]) {
-    for node in 0..3 {
-        let body = json!({"then": [{"put": {"key": "refused", "text": ""}}]});
-        let call = cluster.http.post(cluster.nodes[node].url("/txn"), &body);
-        if old.contains(&node) {
-            call.expect(404).await;
-            continue;
-        }
-        let why = call.expect(503).await.error().message;
-        let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
-        assert!(names_them && why.contains("needs release 3.1"), "{why}");
-    }
+/// Adds the user root.
+async fn add_user(cluster: &Cluster, node: usize) -> CommandOutput {
+    muster_reading(&["-e", &cluster.endpoint(node), "--timeout", "2s", "user", "add", "root"], b"secret\n").await
 }
 
-/// Changes a key that the previous release has written. Every node must have the same history of it.
-async fn serves_history(cluster: &Cluster) {
-    let client = cluster.client();
-    // Gossip may not have spread the last upgrade yet.
-    let change = async || client.txn().then(Operation::put("early", "new")).await.ok();
-    let revision = eventually("a transaction is applied", SOON, change).await.revision;
-    for node in &cluster.nodes {
-        let before = cluster.http.get(node.url("/kv/early")).query("revision", revision - 1);
-        assert_eq!(before.ok().await.text(), "old");
-        let poll = node.url(&format!("/watch?key=early&from={revision}&previous=true&wait=10s"));
-        let Events { events, .. } = cluster.http.get(poll).ok().await.json();
-        assert_eq!((events[0].item.version, events[0].previous.as_ref().unwrap().version), (2, 1));
-        cluster.http.get(node.url("/kv/early?revision=1")).expect(410).await;
-        cluster.http.get(node.url("/kv/refused")).expect(404).await;
-        assert_eq!(cluster.http.get(node.url("/d/early")).ok().await.text(), "old");
-    }
+/// An upgraded node must serve etcd's API and backups. It must refuse users, and name the old nodes as the reason.
+async fn serves_all_but_users(cluster: &Cluster, new: usize, old: &[usize]) {
+    let (endpoint, backup) = (cluster.endpoint(new), tempfile::tempdir().unwrap());
+    let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
+    let read = cluster.http.get(cluster.nodes[old[0]].url("/kv/grpc")).query("min_revision", revision).ok().await;
+    assert_eq!(read.text(), "new");
+    muster(&["-e", &endpoint, "backup", backup.path().join("file").to_str().unwrap()]).await.exits(0);
+    // An old node would stop at a user in the log, and fail the requests that follow.
+    let why = add_user(cluster, new).await.err;
+    let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
+    assert!(names_them && why.contains("need release 3.2"), "{why}");
 }
 
 fn failed(histories: &[History]) -> Vec<String> {
@@ -143,8 +127,7 @@ async fn a_rolling_upgrade_fails_no_write() {
         for leader in [order[0], order[2]] {
             leads(&mut cluster, leader).await;
             if step < 2 {
-                // An old node would stop at a transaction in the log, and fail the requests that follow.
-                refuses_transactions(&cluster, &order[step + 1..]).await;
+                serves_all_but_users(&cluster, order[0], &order[step + 1..]).await;
             }
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
             if step == 1 {
@@ -159,7 +142,9 @@ async fn a_rolling_upgrade_fails_no_write() {
             }
         }
     }
-    serves_history(&cluster).await;
+    // Gossip may not have spread the last upgrade yet.
+    eventually("a user is added", SOON, async || (add_user(&cluster, 0).await.status == Some(0)).then_some(())).await;
+    assert_eq!(cluster.http.get(cluster.nodes[0].url("/d/early")).ok().await.text(), "old");
     // Upgrade the registry too.
     assert_eq!(cluster.registry.process.terminate(STOP).await.code(), Some(0));
     cluster.registry.process.run_as(binaries::program("muster-registry"));
