@@ -277,7 +277,8 @@ async fn up_continues_without_a_node_that_left() {
     let (mut up, processes) = start_up(&dir).await;
     let names: Vec<&str> = processes.iter().map(|process| process["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["registry", "n1", "n2"], "{}", up.run_log());
-    assert!(up.has_logged("n3 has left the cluster"), "{}", up.run_log());
+    // Standard error may be read later than standard output.
+    eventually("`muster up` says why", SOON, async || up.has_logged("n3 has left the cluster").then_some(())).await;
     // The kernel tells the children.
     up.kill();
     eventually("the processes of a killed `muster up` end", SOON, async || {

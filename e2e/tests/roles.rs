@@ -277,3 +277,31 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
     );
     assert!(!logs.contains("secret"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.nodes[2].stop().await;
+    let url = cluster.endpoint(cluster.leader_among(&[0, 1]).await);
+    as_root(&url, "user add root").await;
+    as_root(&url, "put k hidden").await;
+    cluster.nodes[..2].iter().for_each(|node| node.process.pause());
+    cluster.nodes[2].start().await;
+
+    let (http, late) = (&cluster.http, &cluster.nodes[2]);
+    let client = connect(late.endpoint()).await.unwrap();
+    let (read, write) = (prefix("k"), PutRequest { key: "k".into(), ..Default::default() });
+    let resume = async {
+        let waiting = async || late.metric::<u64>(http, "muster_http_in_flight").await.filter(|count| *count >= 4);
+        eventually("the requests wait for a leader", SOON, waiting).await;
+        cluster.nodes[..2].iter().for_each(|node| node.process.resume());
+    };
+    let (_, _, read, write, ()) = tokio::join!(
+        http.put(late.url("/kv/k?timeout=9s"), "").expect(401),
+        http.get(late.url("/kv/k?consistency=linearizable&timeout=9s")).expect(401),
+        client.call::<RangeResponse>(Method::Range, &read),
+        client.call::<PutResponse>(Method::Put, &write),
+        resume
+    );
+    assert_eq!((read.unwrap_err(), write.unwrap_err()), (Status::EMPTY_USER, Status::EMPTY_USER));
+}

@@ -81,9 +81,9 @@ impl Deframer {
         }
         self.0.advance(PREFIX);
         let message = self.0.split_to(length).freeze();
-        if self.0.is_empty() {
-            // An idle stream must not keep the buffer.
-            self.0 = BytesMut::new();
+        if self.0.len() < length {
+            // A few bytes of the next message must not keep the whole buffer.
+            self.0 = BytesMut::from(&self.0[..]);
         }
         Ok(Some(message))
     }
@@ -120,6 +120,11 @@ impl Inbox {
             admit(data.len())?;
             self.deframer.push(&data);
         }
+    }
+
+    /// The bytes that wait for the rest of their message.
+    pub fn pending(&self) -> usize {
+        self.deframer.pending()
     }
 
     /// The trailers after the last message.

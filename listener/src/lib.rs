@@ -42,7 +42,7 @@ pub use files::can_open;
 use guard::Guard;
 pub use http2::Http2;
 pub use io_cause::IoCause;
-pub use outgoing::{Outgoing, TooMuchUnread};
+pub use outgoing::{Outgoing, Reserved, TooMuchUnread};
 use stream::WatchedStream;
 pub use tls::{Peer, Tls, TlsFlags};
 use watch::{Progress, Watch, Watched};

@@ -70,31 +70,43 @@ impl Outgoing {
         if bytes.len() <= short {
             return Ok(bytes);
         }
+        Ok(Bytes::from_owner(Share { _reserved: self.reserve(bytes.len())?, bytes }))
+    }
+
+    /// Counts bytes until the result is dropped.
+    ///
+    /// # Errors
+    /// When they do not fit the budget now.
+    pub fn reserve(&self, bytes: usize) -> Result<Reserved, TooMuchUnread> {
         // Added before the check, so that two answers cannot both take the last of the budget.
-        let before = self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        let share = Share { of: Arc::clone(&self.bytes), bytes };
-        if before.saturating_add(share.bytes.len()) > self.budget {
-            return Err(TooMuchUnread);
-        }
-        Ok(Bytes::from_owner(share))
+        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let reserved = Reserved { of: Arc::clone(&self.bytes), bytes };
+        if before.saturating_add(bytes) > self.budget { Err(TooMuchUnread) } else { Ok(reserved) }
+    }
+}
+
+/// A part of the budget.
+#[derive(Debug)]
+pub struct Reserved {
+    of: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        self.of.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 #[derive(Debug)]
 struct Share {
-    of: Arc<AtomicUsize>,
+    _reserved: Reserved,
     bytes: Bytes,
 }
 
 impl AsRef<[u8]> for Share {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        self.of.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 

@@ -33,15 +33,15 @@ const HANDSHAKE: u8 = 0x16;
 #[group(skip)]
 pub struct TlsFlags {
     /// The server's certificate and its chain, in PEM. Clients must then use TLS, except for health checks. A changed
-    /// file takes effect without a restart.
+    /// file takes effect without a restart. None by default.
     #[arg(long, env = "MUSTER_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 
-    /// The private key of --tls-cert, in PEM.
+    /// The private key of --tls-cert, in PEM. None by default.
     #[arg(long, env = "MUSTER_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// Clients must show a certificate that an authority in this PEM file has signed.
+    /// Clients must show a certificate that an authority in this PEM file has signed. None by default.
     #[arg(long, env = "MUSTER_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
 }

@@ -256,6 +256,27 @@ fn pages_of_other_sites_can_neither_write_nor_read() {
 }
 
 #[test]
+fn a_user_sees_the_cluster_and_only_the_permitted_keys() {
+    let node = Node::start(&[]);
+    node.put("/kv/hidden", "");
+    for change in [
+        json!({"add_user": {"user": "root", "password": "r"}}),
+        json!({"add_user": {"user": "ann", "password": "a"}}),
+        json!({"add_role": {"role": "web"}}),
+        json!({"allow": {"role": "web", "permission": {"access": "read", "keys": {"prefix": "config/"}}}}),
+        json!({"grant_role": {"user": "ann", "role": "web"}}),
+    ] {
+        let answer = node.send("POST", "/users", &[("Authorization", "Basic cm9vdDpy")], change.to_string().as_bytes());
+        assert_eq!(answer.status, 200, "{answer:?}");
+    }
+    for (login, keys) in [("root:r", "hidden"), ("ann:a", "you may read only: config/")] {
+        let Some(dom) = dump(&format!("http://{login}@{}/", node.address)) else { return };
+        assert!(text(&dom, "tree").starts_with(keys), "{}", text(&dom, "tree"));
+        assert_eq!(text(&dom, "notice-title"), "");
+    }
+}
+
+#[test]
 fn gossip_and_replication_stand_side_by_side_and_names_are_only_text() {
     let hostile = "<img src=x onerror=\"document.title='owned'\"><script>document.title='owned'</script>";
     let members = json!({"cluster_id": null, "local": A, "leader": A, "members": [

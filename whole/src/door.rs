@@ -94,7 +94,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             Reply::Listed(true, page.revision, listed(&page))
         }
         Ask::Compact(revision) => keyspace.compact(revision, TIMEOUT).await.map(|()| Reply::Done)?,
-        Ask::Grant => Reply::Granted(keyspace.grant(TTL, None, TIMEOUT).await?),
+        Ask::Grant => Reply::Granted(keyspace.grant(None, TTL, None, TIMEOUT).await?),
         Ask::Attach(key, lease) => {
             let lifetime = lease.map_or(Lifetime::Ttl(TTL.as_millis() as u64), Lifetime::Lease);
             keyspace.write(Put { lifetime, ..Put::new(key, "") }.into(), None, TIMEOUT).await.map(|_| Reply::Done)?

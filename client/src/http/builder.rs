@@ -135,7 +135,9 @@ impl Builder {
 
     /// Checks the settings. Sends nothing.
     pub fn build(self) -> Result<Client, Error> {
-        let first = self.endpoints.iter().chain(&self.registries).next().map(String::as_str);
+        // A registry without TLS says nothing about the nodes.
+        let secure = self.registries.first().filter(|url| url.starts_with("https://"));
+        let first = self.endpoints.first().or(secure).map(String::as_str);
         let transport = Transport::new(self.settings.connect_timeout, &self.credentials, first)?;
         let checked = |urls: &[String]| urls.iter().map(|url| transport.endpoint(url)).collect::<Result<Vec<_>, _>>();
         let (endpoints, registries) = (checked(&self.endpoints)?, checked(&self.registries)?);

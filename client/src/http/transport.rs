@@ -256,7 +256,12 @@ fn lost(error: &reqwest::Error) -> Lost {
         cause = inner;
     }
     let reason = if error.is_timeout() { "no connection in time".to_owned() } else { cause.to_string() };
-    Lost { unsent: error.is_connect() || error.is_builder(), reason }
+    let hint = match reason {
+        _ if reason.contains("InvalidContentType") => " (the server has no TLS; use http://)",
+        _ if reason.contains("UnknownIssuer") => " (name the authority that has signed it; the flag is --ca)",
+        _ => "",
+    };
+    Lost { unsent: error.is_connect() || error.is_builder(), reason: reason + hint }
 }
 
 impl Answer {

@@ -165,7 +165,8 @@ impl Trial {
     fn compare(&mut self, method: Method, request: &impl Json, mut responses: [Value; 2]) -> Value {
         responses.iter_mut().for_each(|response| without_ids(method, response));
         // Of several errors in a transaction, etcd 3.5 reports that of a put first. Muster reports the first, as 3.6 does.
-        let is_of_a_put = [Status::NO_LEASE, Status::NO_KEY].iter().any(|status| responses[0]["message"] == *status.message);
+        let is_of_a_put =
+            [Status::NO_LEASE, Status::NO_KEY].iter().any(|status| responses[0]["message"] == *status.message);
         if method == Method::Txn && is_of_a_put && responses[1]["code"] == Code::OutOfRange as u8 {
             return Value::Null;
         }

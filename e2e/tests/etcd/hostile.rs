@@ -18,7 +18,11 @@ async fn malformed_requests_get_a_clear_error() {
     let nested = (0..120)
         .fold(TxnRequest::default(), |inner, _| TxnRequest { success: vec![inner.into()], ..Default::default() });
     let one = |operation: RequestOp| grpc::frame(&TxnRequest { success: vec![operation], ..Default::default() });
-    let cases: [(Bytes, Code, &str); 10] = [
+    let wide = (0..2).fold(RequestOp::from(prefix("k")), |inner, _| {
+        TxnRequest { success: vec![inner; 42], ..Default::default() }.into()
+    });
+    let cases: [(Bytes, Code, &str); 11] = [
+        (one(wide), Code::InvalidArgument, "too many operations"),
         (Bytes::new(), Code::InvalidArgument, "exactly one request"),
         ([&valid[..], &valid].concat().into(), Code::InvalidArgument, "exactly one request"),
         (b"\0\0\0\0\x09abc"[..].into(), Code::InvalidArgument, "in the middle of a message"),
@@ -102,4 +106,28 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     assert!(grown < 450, "the node has grown by {grown} MiB");
     put(&client, "small", "", 0).await;
     assert_eq!(range(&client, prefix("small")).await.count, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
+    let cluster = Cluster::start(1).await;
+    let (client, stalled) = (connect(cluster.endpoint(0)).await.unwrap(), connect(cluster.endpoint(0)).await.unwrap());
+    for _ in 0..30 {
+        put(&client, "k", vec![7; 200_000], 0).await;
+    }
+    let from_the_start = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
+    let mut unread = stalled.open(Method::Watch).await.unwrap();
+    for _ in 0..20 {
+        unread
+            .send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() })
+            .await
+            .unwrap();
+    }
+    // Three watches in turn take longer than the first stream needs to fill its window.
+    for _ in 0..3 {
+        let ((mut stream, _), mut events) = (super::watch(&client, from_the_start.clone()).await, 0);
+        while events < 30 {
+            events += super::next::<WatchResponse>(&mut stream).await.events.len();
+        }
+    }
 }

@@ -363,14 +363,11 @@ impl Admin {
         })
     }
 
-    /// Removes a live member.
-    pub(crate) async fn leave(&self, id: Uuid, timeout: Duration) -> Result<(), AdminError> {
-        self.replication.requests.leave(id, Instant::now() + timeout).await.map_err(|refusal| self.refused(refusal))
-    }
-
-    /// Removes a dead member.
-    pub(crate) async fn remove(&self, id: Uuid, timeout: Duration) -> Result<(), AdminError> {
-        self.replication.requests.remove(id, Instant::now() + timeout).await.map_err(|refusal| self.refused(refusal))
+    /// Removes a member that `is_live`, or a dead one.
+    pub(crate) async fn remove(&self, id: Uuid, is_live: bool, timeout: Duration) -> Result<(), AdminError> {
+        let (requests, deadline) = (&self.replication.requests, Instant::now() + timeout);
+        let removed = if is_live { requests.leave(id, deadline).await } else { requests.remove(id, deadline).await };
+        removed.map_err(|refusal| self.refused(refusal))
     }
 
     /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].

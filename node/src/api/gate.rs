@@ -5,7 +5,8 @@
 //! ```
 //!
 //! - Each check uses the users as this node has them at that moment. So a watch ends when its permission does.
-//! - A node that has no data yet does not know whether the cluster has users. Callers wait with [`Gate::informed`].
+//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::get_in_touch) before it checks
+//!   a write, and checks a read again after it has waited for newer data.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -45,7 +46,7 @@ enum Proof {
     Certificate(String),
 }
 
-/// Who may make a call at all. Calls with keys check those too.
+/// The privilege that a call requires. Handlers check keys separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
     Anyone,
@@ -64,7 +65,7 @@ pub(super) enum Denial {
     Forbidden(String),
     #[error("{0}")]
     Invalid(&'static str),
-    #[error("too many passwords wait to be checked; retry a little later")]
+    #[error("too many logins are pending; retry a little later")]
     Overloaded,
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -94,13 +95,26 @@ impl Caller {
         if let Proof::Login(login @ Login { has_password: true, .. }) = &self.proof { Some(login) } else { None }
     }
 
-    /// Logs a change to the cluster or its users, with its result.
-    pub(super) fn audit<T, E: Display>(&self, what: impl Display, result: Result<T, E>) -> Result<T, E> {
-        match &result {
-            Ok(_) => log::info!("audit: {self} asked to {what}: done"),
-            Err(error) => log::info!("audit: {self} asked to {what}: {error}"),
-        }
+    /// Makes a change to the cluster or its users, and logs it with its result.
+    pub(super) async fn audit<T, E: Display>(
+        &self,
+        what: impl Display,
+        change: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let mut line =
+            AuditLine(format!("{self} asked to {what}"), "the client left, and the outcome is unknown".to_owned());
+        let result = change.await;
+        line.1 = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
         result
+    }
+}
+
+/// A request and its result. It is logged when it is dropped, so a client cannot avoid that by leaving.
+struct AuditLine(String, String);
+
+impl Drop for AuditLine {
+    fn drop(&mut self) {
+        log::info!("audit: {}: {}", self.0, self.1);
     }
 }
 
@@ -133,15 +147,6 @@ impl Gate {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Waits until this node has the cluster's users.
-    pub(super) async fn informed(&self, timeout: Duration) -> Result<(), ReadError> {
-        if self.keyspace.has_data().is_ok() {
-            Ok(())
-        } else {
-            Box::pin(self.keyspace.linearize(Instant::now() + timeout)).await
-        }
-    }
-
     /// Checks the `proof` in a request's headers, or else the certificate of its connection.
     pub(super) async fn identify(&self, proof: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
         let proof = match proof.filter(|proof| !proof.is_empty() && self.is_enabled()) {
@@ -156,6 +161,7 @@ impl Gate {
 
     async fn check(&self, proof: &[u8]) -> Result<Option<Login>, Denial> {
         if let Some((name, password)) = login::basic(proof) {
+            self.catch_up().await;
             return self.log_in(&name, &password).await;
         }
         let mut login = self.logins.check_token(proof, &self.users());
@@ -168,7 +174,6 @@ impl Gate {
 
     /// Checks a password.
     pub(super) async fn log_in(&self, name: &str, password: &str) -> Result<Option<Login>, Denial> {
-        self.catch_up().await;
         Ok(self.counted(self.logins.check_password(name, password, &self.users()).await?))
     }
 
@@ -192,7 +197,7 @@ impl Gate {
             Proof::Invalid | Proof::Login(_) => return Err(Denial::Unproven),
             Proof::Certificate(name) if users.users.contains_key(name) => name,
             Proof::Certificate(name) => {
-                return Err(Denial::Forbidden(format!("the certificate names {name:?}, who is no user")));
+                return Err(Denial::Forbidden(format!("the certificate's common name {name:?} is not a user")));
             }
         };
         Ok((!users.is_root(name)).then(|| (users.clone(), name)))
@@ -284,7 +289,7 @@ impl Gate {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let what = changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to ");
-        caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, timeout).await)
+        caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, timeout)).await
     }
 }
 
@@ -293,7 +298,7 @@ fn permitted(users: &Users, name: &str, wanted: Permission) -> Result<(), Denial
     users.allows(name, &wanted).then_some(()).ok_or_else(denial)
 }
 
-/// What a write uses, in all its branches.
+/// The keys and leases that a write uses in any branch.
 #[derive(Default)]
 struct Needs {
     keys: Vec<(Access, Keys)>,

@@ -1,7 +1,7 @@
 //! Passwords and tokens: the proofs that a client is a user.
 //!
 //! ```text
-//! token = base64(u64 end in seconds since 1970 and whether it slides, name) . base64(HMAC-SHA-256 of that, with the user's secret)
+//! token = base64(u64 end in seconds since 1970 with a bit for sliding expiry, name) . base64(HMAC-SHA-256 of that, with the user's secret)
 //! ```
 //!
 //! Every node can check a token without asking another one. A node remembers each proof for five minutes after its last
@@ -61,7 +61,7 @@ impl Login {
         users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer)
     }
 
-    /// Makes a token. If it `slides`, it lives beyond its `ttl` on each node that keeps getting it.
+    /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.
     pub(super) fn token(&self, ttl: Duration, slides: bool) -> String {
         let end = (world::wall_clock() + ttl).as_secs() << 1 | u64::from(slides);
         let claim = [&end.to_be_bytes(), self.name.as_bytes()].concat();
@@ -121,7 +121,7 @@ impl Logins {
         Some(login)
     }
 
-    /// The user of `Basic` and a name with its password, if the password is right.
+    /// Returns the user if the password is correct.
     pub(super) async fn check_password(
         &self,
         name: &str,

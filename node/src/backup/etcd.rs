@@ -39,10 +39,10 @@ pub(super) fn items(
     file: &mut Bolt<impl Read + Seek>,
     visit: &mut impl FnMut(Item) -> io::Result<()>,
 ) -> io::Result<()> {
-    Some(users(file)?)
-        .filter(|users| users.users.len() + users.roles.len() > 0)
-        .map(Item::Users)
-        .map_or(Ok(()), &mut *visit)?;
+    let users = users(file)?;
+    if users.users.len() + users.roles.len() > 0 {
+        visit(Item::Users(users))?;
+    }
     let mut leases = HashSet::new();
     file.each("lease", |_, value| {
         let StoredLease { id, ttl } = decode(value)?;
@@ -51,20 +51,23 @@ pub(super) fn items(
             visit(Item::Lease { id, ttl_ms: (ttl.max(1) as u64).saturating_mul(1_000), is_of_a_key: false })
         })
     })?;
+    let mut too_long = HashSet::new();
     file.each("key", |place, value| {
         let kv: KeyValue = decode(value)?;
         let (key, is_delete) = (kv.key.clone(), place.len() > 17);
         // An old version may have a lease that has ended. A later change replaces that version.
         let found =
             Some(versioned(kv)).filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
-        if key.len() > MAX_STORED_KEY {
-            return Err(io::Error::other(format!(
-                "it has a key of {} bytes; Muster takes up to {MAX_STORED_KEY}",
-                key.len()
-            )));
-        }
-        visit(Item::Key(key, found))
-    })
+        match (key.len() > MAX_STORED_KEY, is_delete) {
+            (false, _) => return visit(Item::Key(key, found)),
+            (true, false) => too_long.insert(key),
+            (true, true) => too_long.remove(&key),
+        };
+        Ok(())
+    })?;
+    let refusal =
+        |key: &Bytes| format!("its key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii());
+    too_long.iter().next().map_or(Ok(()), |key| Err(io::Error::other(refusal(key))))
 }
 
 fn users(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> {

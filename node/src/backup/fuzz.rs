@@ -16,11 +16,14 @@ pub(crate) fn backup(mut bytes: &[u8]) {
 }
 
 pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
-    let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
-    append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes);
     let key = Item::Key("a".into(), Some(versioned(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })));
-    [Item::Users(Default::default()), key, Item::End].iter().for_each(|item| append(item, &mut bytes));
-    vec![bytes]
+    let file = |item: &Item| {
+        let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+        append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes);
+        [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes));
+        bytes
+    };
+    [Item::Users(Default::default()), key, Item::Key("deleted".into(), None)].iter().map(file).collect()
 }
 
 pub(crate) fn etcd_snapshot(bytes: &[u8]) {
@@ -39,15 +42,19 @@ fn keys_of(bytes: &[u8]) -> usize {
     keys
 }
 
-/// A file with pages of 128 bytes: two metas, the buckets, a branch, and a leaf with one key.
 pub(crate) fn etcd_snapshot_samples() -> Vec<Vec<u8>> {
+    [("", 0), ("1", 0), ("1", 3)].map(|(value, lease)| etcd_snapshot_with(value, lease)).into()
+}
+
+/// A file with pages of 128 bytes: two metas, the buckets, a branch, and a leaf with one key.
+fn etcd_snapshot_with(value: &'static str, lease: i64) -> Vec<u8> {
     let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let leaf = |key: &[u8], value: &[u8]| {
         [&words(&[0, 0, 2 | 1 << 16, 0, 0, 16, key.len() as u32, value.len() as u32]), key, value].concat()
     };
     let mut meta = words(&[0, 0, 4, 0, 0xED0C_DAED, 2, 128, 0, 2, 0, 0, 0, 0, 0, 5, 0, 1, 0]);
     meta.extend(fnv(&meta[16..]).to_le_bytes());
-    let kv = KeyValue { key: "a".into(), value: "1".into(), ..KeyValue::default() }.encode_to_vec();
+    let kv = KeyValue { key: "a".into(), value: value.into(), lease, ..KeyValue::default() }.encode_to_vec();
     let pages = [
         meta.clone(),
         meta,
@@ -57,5 +64,5 @@ pub(crate) fn etcd_snapshot_samples() -> Vec<Vec<u8>> {
     ];
     let file: Vec<u8> = pages.into_iter().flat_map(|page| page.into_iter().chain([0; 128]).take(128)).collect();
     assert_eq!(keys_of(&file), 1);
-    vec![file]
+    file
 }

@@ -37,7 +37,7 @@ const PIECE: usize = 256 << 10;
 /// 32 MiB: twice the largest value.
 const LONGEST_ITEM: usize = 32 << 20;
 
-/// What a backup says about itself.
+/// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Head {
     /// `None` for a snapshot of etcd.

@@ -28,7 +28,7 @@ const MARKER: &str = "restoring";
 const EPOCH: u64 = 1_767_225_600;
 /// More revisions than a cluster assigns in a second, on average.
 const REVISIONS_PER_SECOND: u64 = 100_000;
-/// The entry that seems to have written the items.
+/// The position in the log that is recorded for the loaded items.
 const LOADED: Position = Position { term: 1, index: 1 };
 
 /// Why nothing was restored.
@@ -55,7 +55,7 @@ pub fn run(file: &Path, flags: &Flags) -> Result<String, RestoreError> {
     let (head, source) =
         open(file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
     prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
-    let revision = first_revision(head.revision, world::wall_clock().as_secs());
+    let revision = first_revision(&head, world::wall_clock().as_secs());
     load(&head, source, revision, flags).map_err(|error| RestoreError(format!("{path} was not restored: {error}")))?;
     Ok(format!(
         "Restored {path}, which was made at revision {}. The store goes on at revision {revision}.\n\
@@ -65,10 +65,15 @@ pub fn run(file: &Path, flags: &Flags) -> Result<String, RestoreError> {
     ))
 }
 
-/// The revision of the restored store. It is above all that clients may have seen, also after an earlier restore of the
-/// same file: it grows with the time of day, faster than writes raise it.
-fn first_revision(backup: u64, now: u64) -> u64 {
-    (backup + SKIPPED_REVISIONS).max(now.saturating_sub(EPOCH).saturating_mul(REVISIONS_PER_SECOND))
+/// The revision of the restored store. It grows with the time of day, faster than writes raise it. So it is above all that
+/// clients may have seen, also after earlier restores.
+fn first_revision(head: &Head, now: u64) -> u64 {
+    let skipped = match head.made {
+        // With a minute to spare, for clocks that differ.
+        made @ 1.. if made <= now => (now - made + 60) * REVISIONS_PER_SECOND,
+        _ => SKIPPED_REVISIONS,
+    };
+    (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
 fn open(path: &Path) -> io::Result<(Head, Source)> {
@@ -80,14 +85,13 @@ fn open(path: &Path) -> io::Result<(Head, Source)> {
     let (head, source) =
         opened.ok_or_else(|| io::Error::other("it is neither a backup of Muster nor a snapshot of etcd"))?;
     if !checksum::is_intact(path)? {
-        return Err(io::Error::other("its checksum is wrong, so it is incomplete or damaged"));
+        let hint = if let Source::Etcd(_) = source { ", or `etcdctl snapshot save` has not made it" } else { "" };
+        return Err(io::Error::other(format!("its checksum is wrong, so it is incomplete or damaged{hint}")));
     }
-    Ok((
-        Some(head?)
-            .filter(|head| head.revision < 1 << 62)
-            .ok_or_else(|| io::Error::other("its revision is too high"))?,
-        source,
-    ))
+    match head? {
+        head if head.revision < 1 << 62 => Ok((head, source)),
+        _ => Err(io::Error::other("its revision is too high")),
+    }
 }
 
 /// Leaves the data dir with only the marker, and perhaps the folder that a new file system has.
@@ -113,13 +117,13 @@ fn load(head: &Head, source: Source, revision: u64, flags: &Flags) -> Result<(),
     let (dir, now) = (&flags.data_dir, world::wall_clock());
     let storage = Storage::open(dir, &StorageOptions::default())?;
     let node = Identity::open(dir, false)?.id();
-    // The continuation skips the last revisions.
-    storage.state().load((LOADED, revision - SKIPPED_REVISIONS, now.as_millis() as u64), |add| {
+    storage.state().load((LOADED, head.revision, now.as_millis() as u64), |add| {
         let mut add = |item| match item {
             Item::Setting(name, _) if !settings::outlives_members(&name) => Ok(()),
-            Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => {
-                Err(io::Error::other("a key in it is invalid"))
-            }
+            Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => Err(io::Error::other(format!(
+                "it has a key of {} bytes; Muster takes 1 to {MAX_STORED_KEY}",
+                key.len()
+            ))),
             item => add(item).map_err(io::Error::other),
         };
         match source {
@@ -137,7 +141,14 @@ fn load(head: &Head, source: Source, revision: u64, flags: &Flags) -> Result<(),
     let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
     offline::continue_alone(
         &storage,
-        &Continuation { node, name: flags.name.clone(), at, replaced: head.cluster, note },
+        &Continuation {
+            node,
+            name: flags.name.clone(),
+            at,
+            replaced: head.cluster,
+            skipped: revision - head.revision,
+            note,
+        },
     )?;
     storage.set_cluster_id(world::uuid())?;
     fs::remove_file(dir.join(MARKER))?;

@@ -1,7 +1,11 @@
 //! The keys that a read, a delete, a condition or a watch covers.
 
 use bytes::Bytes;
+use muster_etcd::messages::prefix_end;
 use serde::{Deserialize, Serialize};
+
+/// The lowest key, since no key is empty.
+const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// Neighbouring keys, in byte order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,5 +58,43 @@ impl Keys {
             Self::Range { start, end: Some(end) } => start.len() + end.len(),
             _ => self.start().len(),
         }
+    }
+}
+
+/// The keys from `start` up to `end`, in a form that is the same for the same keys.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Span {
+    /// The first key.
+    pub start: Bytes,
+    /// The first key that is outside; `None`: there is none.
+    pub end: Option<Bytes>,
+}
+
+impl Span {
+    /// Of some keys.
+    pub fn of(keys: &Keys) -> Self {
+        let end = match keys {
+            Keys::One(key) => Some([key, &[0][..]].concat().into()),
+            Keys::Prefix(prefix) => Some(prefix_end(prefix)).filter(|end| *end != FIRST_KEY),
+            Keys::Range { end, .. } => end.clone(),
+        };
+        Self { start: keys.start().clone().max(FIRST_KEY), end }
+    }
+
+    /// Whether it has no key.
+    pub fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    /// Whether each of its keys is in one of the spans.
+    pub fn lies_within(mut self, mut spans: Vec<Self>) -> bool {
+        spans.sort();
+        for span in spans {
+            if span.start <= self.start {
+                let Some(end) = span.end else { return true };
+                self.start = self.start.max(end);
+            }
+        }
+        self.is_empty()
     }
 }

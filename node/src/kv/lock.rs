@@ -9,6 +9,7 @@
 //! Each client puts a key with its lease, and the oldest key holds the lock. So clients get the lock in the order in
 //! which they asked, tokens grow, and a release wakes only one client.
 
+use std::num::NonZeroU64;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,24 +53,23 @@ pub enum LockLease {
 pub struct LockName {
     /// The prefix of its keys.
     pub prefix: Bytes,
-    /// The id of a lease is padded to so many digits.
-    digits: usize,
+    is_of_etcd: bool,
 }
 
 impl LockName {
     /// A lock of Muster's API.
     pub fn new(name: &Key) -> Self {
-        Self { prefix: lock_prefix(name).into(), digits: 16 }
+        Self { prefix: lock_prefix(name).into(), is_of_etcd: false }
     }
 
     /// A lock or an election of etcd's API. It has the keys that etcd's Go client makes for it.
     pub fn of_etcd(name: &[u8]) -> Self {
-        Self { prefix: [name, b"/"].concat().into(), digits: 1 }
+        Self { prefix: [name, b"/"].concat().into(), is_of_etcd: true }
     }
 
     /// The key of a client.
     pub fn key(&self, lease: LeaseId) -> Bytes {
-        [&self.prefix, format!("{:01$x}", lease.0, self.digits).as_bytes()].concat().into()
+        [&self.prefix, format!("{:01$x}", lease.0, if self.is_of_etcd { 1 } else { 16 }).as_bytes()].concat().into()
     }
 }
 
@@ -89,7 +89,7 @@ impl Keyspace {
             LockLease::Given(id) => return self.queue_up(name, (id, value), until, left, timeout).await,
             LockLease::New(ttl) => ttl,
         };
-        let id = self.grant(ttl, None, timeout).await?;
+        let id = self.grant(None, ttl, None, timeout).await?;
         let mut unclaimed = Unclaimed { keyspace: self, lease: Some(id), timeout };
         let renew = async {
             loop {
@@ -173,7 +173,9 @@ impl Keyspace {
             (query.start_after, query.revision) = (page.next(), Some(page.revision));
             // The name counts, not the lease: a holder must not lose its lock unawares because it has put its key anew.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {
-                let lease = str::from_utf8(&key[prefix.len()..]).ok()?.parse().ok()?;
+                let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());
+                // In etcd, every key with the prefix waits in the queue. Only the caller's own lease is ever returned.
+                let lease = named.or(name.is_of_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
                 Some(Holder { token: found.create_revision, lease, key, value: found.value })
             }));
             if !page.more {

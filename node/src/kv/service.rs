@@ -209,18 +209,8 @@ impl Keyspace {
         compacted.map(drop)
     }
 
-    /// Creates a lease, waiting like [`Self::write`].
+    /// Creates a lease, waiting like [`Self::write`]. Without an `id`, the cluster picks one.
     pub async fn grant(
-        &self,
-        ttl: Duration,
-        idempotency: Option<Idempotency>,
-        timeout: Duration,
-    ) -> Result<LeaseId, WriteError> {
-        self.grant_with_id(None, ttl, idempotency, timeout).await
-    }
-
-    /// The same, with an id that the client may have chosen.
-    pub async fn grant_with_id(
         &self,
         id: Option<LeaseId>,
         ttl: Duration,
@@ -537,6 +527,31 @@ impl Keyspace {
             return Ok(());
         }
         Err(ReadError::NotReady("this node has not received the data yet; use another one".to_owned()))
+    }
+
+    /// False if this node may have missed changes of the users: it was down or cut off, or its disk is completely full.
+    ///
+    /// Full disks can keep a node from catching up. Without authentication it does not try then, so that its clients can
+    /// delete keys, or learn why their writes fail.
+    pub fn is_in_touch(&self) -> bool {
+        let is_stuck = self.view.cannot_apply();
+        if !is_stuck && self.reads.is_in_touch(&self.view) {
+            return true;
+        }
+        let is_full = is_stuck || self.view.leader().is_some_and(|leader| self.view.refuses_values(leader));
+        is_full && !self.users().borrow().enabled
+    }
+
+    /// Catches up unless this node [is in touch](Self::is_in_touch).
+    pub async fn get_in_touch(&self, timeout: Duration) -> Result<(), WriteError> {
+        if self.is_in_touch() {
+            return Ok(());
+        }
+        Box::pin(self.linearize(Instant::now() + timeout)).await.map_err(|error| match error {
+            ReadError::NoLeader(_) => WriteError::NoLeader(self.view.why_unanswered()),
+            ReadError::TooStale(why) | ReadError::NotReady(why) => WriteError::NotReady(why),
+            error => error.into(),
+        })
     }
 
     /// The last revision that this node has applied.

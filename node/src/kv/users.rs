@@ -12,17 +12,15 @@ use std::fmt;
 
 use bytes::Bytes;
 use muster_client::api::users::{self as json, Access, ROOT, Scope, Space};
-use muster_etcd::messages::prefix_end;
 use serde::{Deserialize, Serialize};
 
 use super::Keys;
+use super::keys::Span;
 
 /// 1 MiB for all users and roles, because each change writes all of them. That is room for 5,000 of each.
 const MOST_BYTES: usize = 1 << 20;
 /// The longest name of a user or a role, in bytes.
 const LONGEST_NAME: usize = 255;
-/// The lowest key, since no key is empty.
-const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// All users and roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +113,7 @@ pub enum UserError {
     NoRootUser,
     #[error("the user `root` must have the role `root` first")]
     NoRootRole,
-    #[error("the user `root` and its role must stay while requests need a user")]
+    #[error("the user `root` and its role cannot be removed while requests need a user")]
     RootMustStay,
     #[error("users and roles may take 1 MiB together")]
     TooMany,
@@ -221,43 +219,6 @@ impl Permission {
             (_, Span { start, end }) => Scope::Range { start: start.into(), end: end.map(Into::into) },
         };
         json::Permission { access: self.access, keys, keyspace: self.space }
-    }
-}
-
-/// The keys from `start` up to `end`, in a form that is the same for the same keys.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span {
-    /// The first key.
-    pub start: Bytes,
-    /// The first key that is outside; `None`: there is none.
-    pub end: Option<Bytes>,
-}
-
-impl Span {
-    /// Of some keys.
-    pub fn of(keys: &Keys) -> Self {
-        let end = match keys {
-            Keys::One(key) => Some([key, &[0][..]].concat().into()),
-            Keys::Prefix(prefix) => Some(prefix_end(prefix)).filter(|end| *end != FIRST_KEY),
-            Keys::Range { end, .. } => end.clone(),
-        };
-        Self { start: keys.start().clone().max(FIRST_KEY), end }
-    }
-
-    /// Whether it has no key.
-    pub fn is_empty(&self) -> bool {
-        self.end.as_ref().is_some_and(|end| *end <= self.start)
-    }
-
-    fn lies_within(mut self, mut spans: Vec<Self>) -> bool {
-        spans.sort();
-        for span in spans {
-            if span.start <= self.start {
-                let Some(end) = span.end else { return true };
-                self.start = self.start.max(end);
-            }
-        }
-        self.is_empty()
     }
 }
 

@@ -26,6 +26,7 @@ use muster_cluster::world;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Cursor, Event, Keys, ReadError};
 use crate::storage::state::{Bookmark, Piece, State};
@@ -260,8 +261,13 @@ impl Watcher {
         })
         .await;
         if pieces.is_empty() {
-            let _turn = self.watches.readers.acquire().await;
-            pieces.push(Arc::new(self.watches.read(&self.keys, next).await?));
+            let (watches, keys) = (self.watches.clone(), self.keys.clone());
+            // In a task of its own, because a caller that stops polling must not keep its turn.
+            let read = AbortOnDropHandle::new(tokio::spawn(async move {
+                let _turn = watches.readers.acquire().await;
+                watches.read(&keys, next).await
+            }));
+            pieces.push(Arc::new(read.await.map_err(|error| ReadError::Storage(error.to_string()))??));
         }
         let mut events = Vec::from_iter(self.held.take());
         for piece in pieces {

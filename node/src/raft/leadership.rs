@@ -47,12 +47,17 @@ pub(crate) fn watch(raft: &Raft) -> watch::Receiver<Leadership> {
     receiver
 }
 
+/// After a second without a leader, a node may have missed changes. A usual election takes less.
+const GAP: Duration = Duration::from_secs(1);
+
 /// When the leader was last heard, and which peers' connections broke.
 #[derive(Debug)]
 pub(crate) struct Contact {
     started: Instant,
     /// Microseconds since `started`, plus one; 0: never.
     heard: AtomicU64,
+    /// The same for the end of the last [`GAP`].
+    resumed: AtomicU64,
     /// Peers whose connections broke, until [`Contact::broken`] returns them.
     broken: Mutex<BTreeSet<Uuid>>,
     breaks: Notify,
@@ -60,7 +65,13 @@ pub(crate) struct Contact {
 
 impl Contact {
     pub(crate) fn new() -> Self {
-        Self { started: Instant::now(), heard: AtomicU64::new(0), broken: Mutex::default(), breaks: Notify::new() }
+        Self {
+            started: Instant::now(),
+            heard: AtomicU64::new(0),
+            resumed: AtomicU64::new(0),
+            broken: Mutex::default(),
+            breaks: Notify::new(),
+        }
     }
 
     /// How long ago the leader was last heard; `None`: never.
@@ -70,8 +81,14 @@ impl Contact {
 
     /// When the leader was last heard; `None`: never.
     pub(crate) fn heard_at(&self) -> Option<Instant> {
-        let heard = self.heard.load(Ordering::Relaxed).checked_sub(1)?;
+        let heard = self.heard.load(Ordering::Acquire).checked_sub(1)?;
         Some(self.started + Duration::from_micros(heard))
+    }
+
+    /// For how long this node has heard leaders without a [`GAP`]; `None` during one.
+    pub(crate) fn unbroken_for(&self) -> Option<Duration> {
+        self.age().filter(|age| *age <= GAP)?;
+        Some(self.started.elapsed().saturating_sub(Duration::from_micros(self.resumed.load(Ordering::Relaxed))))
     }
 
     /// Notes that a connection from `peer` broke.
@@ -94,6 +111,9 @@ impl Contact {
     /// The leader has sent entries or a heartbeat.
     pub(crate) fn heard(&self) {
         let now = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX - 1);
-        self.heard.store(now + 1, Ordering::Relaxed);
+        if self.age().is_none_or(|age| age > GAP) {
+            self.resumed.store(now + 1, Ordering::Relaxed);
+        }
+        self.heard.store(now + 1, Ordering::Release);
     }
 }

@@ -62,7 +62,9 @@ pub struct Continuation {
     pub at: Position,
     /// The cluster that is left behind, if it was one of Muster.
     pub replaced: Option<Uuid>,
-    /// The note about it, for people. It begins with the time.
+    /// The number of revisions that stay unused.
+    pub skipped: u64,
+    /// The note about the old cluster, for people. It begins with the time.
     pub note: String,
 }
 
@@ -148,8 +150,7 @@ pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
     let membership = Membership::new(voters, BTreeMap::from([(NodeId(how.node), node)])).map_err(io::Error::other)?;
     let noted =
         how.replaced.map(|old| ClusterOperation::Configure { name: settings::replaced(old), value: how.note.clone() });
-    let writes =
-        noted.into_iter().chain([ClusterOperation::SkipRevisions { count: SKIPPED_REVISIONS }]).map(Write::from);
+    let writes = noted.into_iter().chain([ClusterOperation::SkipRevisions { count: how.skipped }]).map(Write::from);
     // A stamp of 0 counts as the one before, because stamps only grow.
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();

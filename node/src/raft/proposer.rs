@@ -21,7 +21,6 @@ use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Refusal};
 use crate::kv::{ClusterOperation, Command, Outcome, Write};
 use crate::peers::rpc::RpcError;
-use crate::storage::DiskSpace;
 use crate::storage::state::Progress;
 
 /// Requests that wait for a batch. Further ones are refused as overloaded.
@@ -240,8 +239,7 @@ async fn submit<P>(
 
 async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
-    let is_critical = view.disk.borrow().space == DiskSpace::Critical;
-    if is_critical || (context.view.refuses_values(view.me()) && writes.iter().any(needs_space)) {
+    if view.cannot_apply() || (context.view.refuses_values(view.me()) && writes.iter().any(needs_space)) {
         return Err(Refusal::DiskFull);
     }
     let term = view.leadership.borrow().term;

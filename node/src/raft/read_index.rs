@@ -88,8 +88,18 @@ impl ReadIndex {
         if !self.proof.wanted.load(Ordering::Relaxed) {
             self.proof.wanted.store(true, Ordering::Relaxed);
         }
+        self.last_proof()
+    }
+
+    fn last_proof(&self) -> Option<Uptime> {
         let fresh_at = self.proof.fresh_at.load(Ordering::Relaxed).checked_sub(1)?;
         Some(Uptime::new(Duration::from_micros(fresh_at)))
+    }
+
+    /// Whether this node leads, or has caught up once and has heard leaders ever since. It asks no other node.
+    pub(crate) fn is_in_touch(&self, view: &ClusterView) -> bool {
+        view.leads()
+            || view.contact.unbroken_for().zip(self.last_proof()).is_some_and(|(time, proof)| proof.elapsed() <= time)
     }
 
     /// Whether this node has caught up with the cluster since its start.

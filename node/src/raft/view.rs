@@ -21,7 +21,7 @@ use super::membership::{Configuration, rules, settings};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
 use crate::members::roster::{Card, Entry, Roster};
-use crate::storage::DiskState;
+use crate::storage::{DiskSpace, DiskState};
 
 /// 5 s: several times what gossip takes after a start to hear of every live member.
 const ACQUAINTED: Duration = Duration::from_secs(5);
@@ -306,6 +306,11 @@ impl ClusterView {
             return self.reached(id);
         }
         id == self.me || self.roster.borrow().members.get(&id).is_some_and(alive)
+    }
+
+    /// Whether this node's disk is so full that it applies no entries.
+    pub(crate) fn cannot_apply(&self) -> bool {
+        self.disk.borrow().space == DiskSpace::Critical
     }
 
     /// Whether the leader refuses new values, as far as this node knows. With a majority of full disks, they would wait

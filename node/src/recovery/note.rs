@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::raft::offline::Continuation;
+use crate::raft::offline::{Continuation, SKIPPED_REVISIONS};
 use crate::storage::{Position, json_file};
 
 const FILE: &str = "recovering";
@@ -77,6 +77,7 @@ impl Note {
             name: self.name.clone(),
             at: Position { term: self.term, index: self.index },
             replaced: Some(self.from),
+            skipped: SKIPPED_REVISIONS,
             note: format!("{} {} {}", self.began, self.revision, self.index),
         }
     }

@@ -52,7 +52,7 @@ use self::ring::{RingMember, RingStore};
 use self::state::{State, StateError};
 
 /// The format of the data dir as a whole.
-const FORMAT: u16 = 3;
+const FORMAT: u16 = 4;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;

@@ -112,7 +112,7 @@ fn delete_old(dir: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
 impl Restore {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let program = crate::up::program("muster-node")?;
-        // That file has the flags of this program.
+        // That file holds flags for `muster`, not for `muster-node`.
         let error = Command::new(&program)
             .env_remove("MUSTER_CONFIG")
             .arg("--data-dir")

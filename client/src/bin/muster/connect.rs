@@ -94,7 +94,7 @@ pub(crate) fn login(user: &str, variable: &str) -> Result<Login, Error> {
 pub(crate) fn identity(cert: &Option<PathBuf>, key: &Option<PathBuf>) -> Result<Option<(PathBuf, PathBuf)>, Error> {
     match cert.is_some() == key.is_some() {
         true => Ok(cert.clone().zip(key.clone())),
-        false => Err(Error::Invalid("a client certificate and its key need each other; give both".to_owned())),
+        false => Err(Error::Invalid("a client certificate requires its private key; give both".to_owned())),
     }
 }
 

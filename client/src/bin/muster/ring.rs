@@ -338,6 +338,9 @@ impl Named for RingNode {
 impl Forget {
     async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
         let nodes = ring.layout().await?.nodes;
+        if nodes.is_empty() {
+            return Err(Failure::new(Status::NotFound, NO_RING));
+        }
         let RingNode { id, name, slots, .. } = node::resolve(&self.node, &nodes)?;
         ring.forget(*id, api::ring::Forget { force: self.force }).await?;
         match format {

@@ -36,7 +36,9 @@ enum Command {
     Del { name: String },
     /// Give a permission to a role. It replaces one for the same keys
     Allow {
+        /// The name of the role
         name: String,
+        /// What its users may do with the keys
         #[arg(value_enum)]
         access: Right,
         #[command(flatten)]

@@ -31,6 +31,7 @@ enum Command {
     List,
     /// Add a user
     Add {
+        /// The name of the user
         name: String,
         /// The user logs in only with a client certificate that has this common name
         #[arg(long)]

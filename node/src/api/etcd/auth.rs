@@ -15,7 +15,8 @@ use super::range::keys;
 use crate::api::gate::Level;
 use crate::api::login;
 use crate::kv::Keys;
-use crate::kv::users::{Permission, Secrets, Span, UserChange};
+use crate::kv::keys::Span;
+use crate::kv::users::{Permission, Secrets, UserChange};
 
 /// A token lives for an hour, which leaves room for clocks that differ. After that it lives while it is used.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);

@@ -51,11 +51,8 @@ pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<M
 /// `MemberRemove`.
 pub(super) async fn remove(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
     let (member, admin) = (replica(call, request.id).ok_or(Status::NO_MEMBER)?, &call.app.admin);
-    let removed = match member.state {
-        MemberState::Alive => admin.leave(member.id, call.timeout).await,
-        _ => admin.remove(member.id, call.timeout).await,
-    };
-    call.caller.audit(format_args!("remove the member {}", member.id), removed)?;
+    let removed = admin.remove(member.id, member.state == MemberState::Alive, call.timeout);
+    call.caller.audit(format!("remove the member {}", member.id), removed).await?;
     let mut response = members(call, MemberListRequest::default()).await?;
     // This node may not have applied the change yet.
     response.members.retain(|member| member.id != request.id);
@@ -75,8 +72,8 @@ pub(super) async fn promote(call: &Call, request: MemberRequest) -> Result<Membe
 pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<Done, Status> {
     let to =
         replica(call, request.target_id).filter(|to| to.role != Some(Role::Learner)).ok_or(Status::BAD_TRANSFEREE)?;
-    let moved = call.app.admin.transfer(Some(to.id), call.timeout).await;
-    call.caller.audit(format_args!("transfer the leadership to {}", to.id), moved)?;
+    let moved = call.app.admin.transfer(Some(to.id), call.timeout);
+    call.caller.audit(format!("transfer the leadership to {}", to.id), moved).await?;
     Ok(call.done())
 }
 
@@ -144,7 +141,7 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
 
 /// `Snapshot`: a backup, which `muster restore` reads.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let (revision, pieces) = call.caller.audit("make a backup", call.app.admin.backup(call.timeout).await)?;
+    let (revision, pieces) = call.caller.audit("make a backup", call.app.admin.backup(call.timeout)).await?;
     let header = call.header(revision);
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };

@@ -19,6 +19,8 @@ use crate::kv::{Condition, Freshness, Holder, Keys, LockLease, LockName, Operati
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// Ten years. The client ends the wait by leaving.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+/// The delete of a waiter that has left is not repeated for long. The client may return through another node.
+const LEAVE: Duration = Duration::from_millis(500);
 
 /// `Lock`.
 pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
@@ -149,9 +151,7 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         if let (Some(key), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current()) {
             let keyspace = self.call.app.keyspace.clone();
-            runtime.spawn(async move {
-                keyspace.write(Operation::Delete(key, Condition::Always), None, LONGEST_WAIT).await
-            });
+            runtime.spawn(async move { keyspace.write(Operation::Delete(key, Condition::Always), None, LEAVE).await });
         }
     }
 }

@@ -77,29 +77,45 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("hasleader") == Some(b"true"),
     };
-    let mut inbox = Inbox::new(body, app.max_request_size());
-    if super::converses(method) {
-        let requests = stream::try_unfold((app.clone(), inbox), async |(app, mut inbox)| {
-            let request = {
-                let mut share = app.admission.body(0)?;
-                inbox.next(|bytes| Ok(share.grow(bytes)?)).await?
-            };
-            Ok(request.map(|request| (request, (app, inbox))))
-        });
-        return super::answer(app, head, Requests::Many(requests.boxed_local())).await;
-    }
-    // Held until the call is answered, because the bytes are in memory until then.
+    let read = async |limit| {
+        let mut inbox = Inbox::new(body, limit);
+        if super::is_client_streaming(method) {
+            return Ok((Requests::Many(stream::try_unfold((app.clone(), inbox), next_request).boxed_local()), None));
+        }
+        let mut share = app.admission.body(0)?;
+        let only = async {
+            let mut admit = |bytes| Ok(share.grow(bytes)?);
+            match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
+                (Some(request), None) => Ok(request),
+                _ => Err(Status::new(Code::InvalidArgument, "this call takes exactly one request")),
+            }
+        };
+        let request = timeout(STALL, only).await.map_err(|_| late())??;
+        Ok((Requests::One(request), Some((share, app.admission.request(super::is_health(method))?))))
+    };
+    super::answer(app, head, read).await
+}
+
+/// The next request of a stream. The client may be silent for any time, but not in the middle of a request.
+async fn next_request(
+    (app, mut inbox): (Arc<AppState>, Inbox),
+) -> Result<Option<(Bytes, (Arc<AppState>, Inbox))>, Status> {
     let mut share = app.admission.body(0)?;
-    let read = async {
-        let mut admit = |bytes| Ok(share.grow(bytes)?);
-        match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
-            (Some(request), None) => Ok(request),
-            _ => Err(Status::new(Code::InvalidArgument, "this call takes exactly one request")),
+    share.grow(inbox.pending())?;
+    let request = loop {
+        let has_begun = inbox.pending() > 0;
+        match timeout(STALL, inbox.next(|bytes| Ok(share.grow(bytes)?))).await {
+            Ok(request) => break request?,
+            Err(_) if has_begun => return Err(late()),
+            Err(_) => {}
         }
     };
-    let late = |_| Status::new(Code::DeadlineExceeded, "the request did not arrive within 30 s");
-    let request = timeout(STALL, read).await.map_err(late)??;
-    super::answer(app, head, Requests::One(request)).await
+    drop(share);
+    Ok(request.map(|request| (request, (app, inbox))))
+}
+
+fn late() -> Status {
+    Status::new(Code::DeadlineExceeded, "the request did not arrive within 30 s")
 }
 
 /// Sends the responses, and returns the result of the call. An error of this function resets the stream.

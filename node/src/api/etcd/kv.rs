@@ -1,5 +1,6 @@
 //! `Put`, `DeleteRange`, `Txn` and `Compact`. A put or a delete that returns old values runs as a transaction.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,6 +20,9 @@ use crate::kv::{
     Txn, WriteError,
 };
 use crate::storage::state::Reader;
+
+/// 1,024 compares and operations on all levels together. The check for duplicate keys takes quadratic time.
+const MOST_IN_ALL: usize = 1_024;
 
 /// The reads of a transaction's steps. It has the shape of the transaction.
 #[derive(Debug, Default)]
@@ -59,8 +63,8 @@ pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<D
 
 /// `Compact`.
 pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
-    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, call.timeout).await;
-    match call.caller.audit(format_args!("compact the history before revision {}", request.revision), compacted) {
+    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, call.timeout);
+    match call.caller.audit(format!("compact the history before revision {}", request.revision), compacted).await {
         // An empty store begins at revision 1, which no compaction has dropped.
         Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.done()),
         Err(error) => Err(error.into()),
@@ -84,6 +88,9 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         || request.success.len() + request.failure.len() == 0;
     let (txn, reads) = checked(request)?;
     let (txn, keyspace) = (Arc::new(txn), &call.app.keyspace);
+    if linearizable || !txn.only_reads() {
+        keyspace.get_in_touch(call.timeout).await?;
+    }
     call.app.gate.allow_write(&call.caller, &Operation::Txn(txn.clone()), call.timeout).await?;
     reads.try_each(&mut |query| call.app.gate.allow_read(&call.caller, &query.keys))?;
     let (response, revision) = if txn.only_reads() {
@@ -110,24 +117,27 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
 
 /// Checks a transaction, and translates it for the keyspace.
 pub(super) fn checked(request: TxnRequest) -> Result<(Txn, Reads), Status> {
-    let (txn, reads) = translate(request, MAX_OPERATIONS)?;
+    let (txn, reads) = translate(request, MAX_OPERATIONS, &Cell::new(MOST_IN_ALL))?;
     txn.check()?;
     Ok((txn, reads))
 }
 
-fn translate(request: TxnRequest, room: usize) -> Result<(Txn, Reads), Status> {
+fn translate(request: TxnRequest, room: usize, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
     let TxnRequest { compare: compares, success, failure } = request;
     let room =
         room.checked_sub(compares.len().max(success.len()).max(failure.len())).ok_or(Status::TOO_MANY_OPERATIONS)?;
+    left.set(
+        left.get().checked_sub(compares.len() + success.len() + failure.len()).ok_or(Status::TOO_MANY_OPERATIONS)?,
+    );
     let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
     let branch = |operations: Vec<RequestOp>| {
-        operations.into_iter().map(|op| step(op, room)).collect::<Result<(Vec<_>, Vec<_>), _>>()
+        operations.into_iter().map(|op| step(op, room, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
     };
     let ((then, first), (otherwise, second)) = (branch(success)?, branch(failure)?);
     Ok((Txn { compares, then, otherwise }, Reads { branches: [first, second] }))
 }
 
-fn step(operation: RequestOp, room: usize) -> Result<(Step, Read), Status> {
+fn step(operation: RequestOp, room: usize, left: &Cell<usize>) -> Result<(Step, Read), Status> {
     let old_values = |wanted: bool, key: Bytes, range_end: Bytes| {
         let query =
             wanted.then(|| Query::new(RangeRequest { key, range_end, ..RangeRequest::default() }).map(Box::new));
@@ -149,7 +159,7 @@ fn step(operation: RequestOp, room: usize) -> Result<(Step, Read), Status> {
             old_values(delete.prev_kv, delete.key, delete.range_end)?,
         ),
         RequestOp { request_txn: Some(nested), .. } => {
-            translate(*nested, room).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
+            translate(*nested, room, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
         }
         _ => return Err(Status::NO_KEY),
     })
@@ -189,7 +199,7 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
         CompareTarget::LEASE => return Ok(Compare { keys, relation, field: Field::Lease(compare.lease as u64) }),
         _ => return Err(invalid()),
     };
-    // Every key is above a negative number. Without its sign, that number is above every key.
+    // Stored numbers are never negative. As a `u64`, a negative operand is larger than all of them, so swap < and >.
     let relation = match relation {
         Relation::Greater if number < 0 => Relation::Less,
         Relation::Less if number < 0 => Relation::Greater,

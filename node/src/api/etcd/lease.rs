@@ -3,13 +3,14 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use muster_client::api::users::Access;
 use muster_etcd::Status;
 use muster_etcd::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Call, LONGEST_WAIT, Messages, Reply, kv};
 use crate::kv::{LeaseId, Operation, ReadError, Rejection};
@@ -28,8 +29,7 @@ pub(super) fn id(number: i64) -> Option<LeaseId> {
 /// `LeaseGrant`.
 pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
     let ttl = Some(request.ttl.max(SHORTEST_TTL)).filter(|ttl| *ttl <= LONGEST_TTL).ok_or(Status::TTL_TOO_LARGE)?;
-    let granted =
-        call.app.keyspace.grant_with_id(id(request.id), Duration::from_secs(ttl as u64), None, call.timeout).await?;
+    let granted = call.app.keyspace.grant(id(request.id), Duration::from_secs(ttl as u64), None, call.timeout).await?;
     Ok(LeaseResponse { header: call.now(), id: granted.0.get() as i64, ttl })
 }
 
@@ -44,14 +44,16 @@ pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
     let own = call.clone();
     let renew = move |request: Result<_, Status>| {
         let call = own.clone();
-        async move {
+        // In a task of its own, because this stream is not polled while its client does not read.
+        let renewal = Box::pin(async move {
             let (request, header): (Lease, _) = (call.codec.decode(request?)?, call.now());
             let _share = call.app.admission.request(false)?;
             let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], LONGEST_WAIT).await?;
             let ttl = unless_ended(call.app.keyspace.renew(id, LONGEST_WAIT).await)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, seconds) })
-        }
+        });
+        AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))
     };
     call.many(requests.map(renew).buffered(RENEWALS))
 }

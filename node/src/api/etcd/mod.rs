@@ -31,6 +31,7 @@ use futures_util::{Stream, StreamExt};
 use muster_etcd::messages::{Done, Header};
 use muster_etcd::{Code, Message, Method, Status};
 use muster_listener::Peer;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -49,6 +50,12 @@ pub(super) const VERSION: &str = "3.6.0";
 const LONGEST_WAIT: Duration = Duration::from_secs(7);
 /// A call that requires a leader ends after one second without one: longer than an election.
 const LEADERLESS: Duration = Duration::from_secs(1);
+/// 64 KiB for each request in a stream, which hold two of the longest keys.
+const STREAMED_REQUEST: usize = 64 << 10;
+/// A stranger is a client that lacks a user or a certificate. All strangers together may have 4,096 calls, with requests of
+/// 4 KiB. So they cannot take the room of users.
+const STRANGERS_CALLS: usize = 4_096;
+const STRANGERS_REQUEST: usize = 4 << 10;
 
 /// The state of this API on a node.
 #[derive(Debug)]
@@ -56,6 +63,7 @@ pub(super) struct Etcd {
     /// Of the client ports of all members.
     scheme: &'static str,
     counts: Arc<range::Counts>,
+    strangers: Arc<Semaphore>,
     /// For each method, its calls by code, and their times.
     calls: Vec<([AtomicU64; Code::ALL.len()], Times)>,
 }
@@ -77,7 +85,7 @@ pub(super) type Messages = LocalBoxStream<'static, Result<Bytes, Status>>;
 /// The requests of a call.
 pub(super) enum Requests {
     One(Bytes),
-    /// Only for a method that [`converses`].
+    /// Only if [`is_client_streaming`].
     Many(Messages),
 }
 
@@ -97,12 +105,26 @@ struct Call {
     timeout: Duration,
 }
 
-/// Whether a method has any number of requests.
-pub(super) fn converses(method: Method) -> bool {
+/// Whether a method tells only whether the node is well.
+pub(super) fn is_health(method: Method) -> bool {
+    matches!(method, Method::HealthCheck | Method::HealthWatch)
+}
+
+/// Whether a method may be answered from this node's data. Those that read keys check the permission again afterwards.
+fn works_alone(method: Method) -> bool {
+    use Method::*;
+    matches!(
+        method,
+        Range | RangeStream | Txn | Watch | Observe | MemberList | Status | Alarm | Authenticate | AuthStatus
+    )
+}
+
+/// Whether the client sends a stream of requests.
+pub(super) fn is_client_streaming(method: Method) -> bool {
     matches!(method, Method::Watch | Method::LeaseKeepAlive)
 }
 
-/// Who may call a method.
+/// The privilege that a call requires. Handlers check keys separately.
 fn level(method: Method) -> Level {
     use Method::*;
     match method {
@@ -118,10 +140,15 @@ fn level(method: Method) -> Level {
     }
 }
 
-/// Answers a call, and counts it.
-pub(super) async fn answer(app: &Arc<AppState>, head: Head<'_>, requests: Requests) -> Result<Reply, Status> {
+/// Answers a call, and counts it. `read` gets the length limit of a request. It runs only once the client is let in, and
+/// returns what must stay reserved until the call is answered.
+pub(super) async fn answer<R>(
+    app: &Arc<AppState>,
+    head: Head<'_>,
+    read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
+) -> Result<Reply, Status> {
     let (method, came) = (head.method, Instant::now());
-    let reply = admit(app, head, requests).await;
+    let reply = admit(app, head, read).await;
     let ((codes, times), took) = (&app.etcd.calls[method as usize], came.elapsed());
     codes[reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok) as usize].fetch_add(1, Ordering::Relaxed);
     times.add(took);
@@ -131,24 +158,36 @@ pub(super) async fn answer(app: &Arc<AppState>, head: Head<'_>, requests: Reques
     reply
 }
 
-async fn admit(app: &Arc<AppState>, head: Head<'_>, requests: Requests) -> Result<Reply, Status> {
+async fn admit<R>(
+    app: &Arc<AppState>,
+    head: Head<'_>,
+    read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
+) -> Result<Reply, Status> {
     let Head { method, codec, proof, peer, timeout, needs_leader } = head;
-    let is_health = matches!(method, Method::HealthCheck | Method::HealthWatch);
-    if let Some(objection) = peer.and_then(|peer| peer.objection).filter(|_| !is_health) {
+    let objection = peer.and_then(|peer| peer.objection);
+    if let Some(objection) = objection.filter(|_| !is_health(method)) {
         return Err(Status::new(Code::Unauthenticated, objection));
     }
-    let _share = app.admission.request(is_health)?;
     if needs_leader && app.keyspace.leader().is_none() {
         Box::pin(require_leader(app)).await?;
     }
     let timeout = timeout.map_or(LONGEST_WAIT, |given| given.min(LONGEST_WAIT));
-    if !is_health && (app.keyspace.history().is_none() || app.keyspace.has_data().is_err()) {
-        app.gate.informed(timeout).await?;
+    if !is_health(method) && (!works_alone(method) || app.keyspace.has_data().is_err()) {
+        app.keyspace.get_in_touch(timeout).await?;
+    }
+    if !is_health(method) && app.keyspace.history().is_none() {
         // Before that, the store is at revision 0, which clients take for an error.
         Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
     }
     let caller = app.gate.identify(proof, peer).await?;
     app.gate.allow(&caller, level(method))?;
+    let is_stranger = objection.is_some() || (level(method) == Level::Anyone && app.gate.limited(&caller).is_err());
+    let place = is_stranger
+        .then(|| app.etcd.strangers.clone().try_acquire_owned())
+        .transpose()
+        .map_err(|_| Status::OVERLOADED)?;
+    let limit = if is_client_streaming(method) { STREAMED_REQUEST } else { app.max_request_size() };
+    let (requests, _reserved) = read(if is_stranger { STRANGERS_REQUEST } else { limit }).await?;
     let call = Call { app: app.clone(), codec, caller, timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
@@ -160,7 +199,13 @@ async fn admit(app: &Arc<AppState>, head: Head<'_>, requests: Requests) -> Resul
         (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
     };
     Ok(match reply {
-        Reply::Many(responses) if method.streams() => Reply::Many(until_ended(app.clone(), needs_leader, responses)),
+        // The watches of a stranger can only be refused. The client logs in, and opens another stream.
+        Reply::Many(responses) if is_stranger && method == Method::Watch => {
+            Reply::Many(responses.take(1).take_until(sleep(LONGEST_WAIT)).inspect(move |_| _ = &place).boxed_local())
+        }
+        Reply::Many(responses) if method.streams() => {
+            Reply::Many(until_ended(app.clone(), needs_leader, responses.inspect(move |_| _ = &place).boxed_local()))
+        }
         reply => reply,
     })
 }
@@ -285,6 +330,11 @@ impl Call {
         self.app.outgoing.counted_beyond(codec::SHORT, self.codec.encode(response)).map(Reply::One).map_err(unread)
     }
 
+    /// The same for a call that has changed nothing.
+    fn read(&self, response: &impl Message) -> Result<Reply, Status> {
+        self.one(response).map_err(|_| Status::OVERLOADED)
+    }
+
     fn many<M: Message>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
         let (app, codec) = (self.app.clone(), self.codec);
         let encode = move |response: Result<M, _>| {
@@ -297,7 +347,12 @@ impl Call {
 impl Etcd {
     pub(super) fn new(has_tls: bool) -> Self {
         let calls = Method::ALL.iter().map(|_| Default::default()).collect();
-        Self { scheme: if has_tls { "https" } else { "http" }, counts: Arc::default(), calls }
+        Self {
+            scheme: if has_tls { "https" } else { "http" },
+            counts: Arc::default(),
+            strangers: Arc::new(Semaphore::new(STRANGERS_CALLS)),
+            calls,
+        }
     }
 
     /// Adds its figures to `/metrics`.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::{Call, Reply};
-use crate::kv::users::Span;
+use crate::kv::keys::Span;
 use crate::kv::{Freshness, Keys, LeaseId, ReadError, Versioned};
 use crate::storage::state::{Moment, Reader};
 
@@ -66,21 +66,20 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, S
     if let (Keys::One(key), None) = (&query.keys, query.revision()) {
         call.app.gate.allow_read(&call.caller, &query.keys)?;
         let reading = call.app.keyspace.get(key, None, query.freshness(), call.timeout).await?;
+        call.app.gate.allow_read(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
         let kvs =
             reading.data.filter(|found| query.selects(found)).map(|found| query.shown(key_value(key.clone(), found)));
-        return call
-            .one(&RangeResponse {
-                header: call.header(reading.revision),
-                kvs: kvs.into_iter().collect(),
-                more: false,
-                count,
-            })
-            .map_err(|_| Status::OVERLOADED);
+        return call.read(&RangeResponse {
+            header: call.header(reading.revision),
+            kvs: kvs.into_iter().collect(),
+            more: false,
+            count,
+        });
     }
     let (first, rest, revision) = Box::pin(begin(call, &query)).await?;
     if rest.keys == 0 {
-        return call.one(&first).map_err(|_| Status::OVERLOADED);
+        return call.read(&first);
     }
     let (app, codec) = (call.app.clone(), call.codec);
     let pieces = pieces(call, query, &first, &rest, revision)
@@ -113,6 +112,7 @@ async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64),
     let (own, counts) = (query.clone(), call.app.etcd.counts.clone());
     let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
     let reading = call.app.keyspace.read(query.revision(), query.freshness(), call.timeout, read).await?;
+    call.app.gate.allow_read(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
     Ok((
         RangeResponse { header: call.header(reading.revision), ..response },

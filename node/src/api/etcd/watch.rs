@@ -13,18 +13,19 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
 use muster_etcd::Status;
 use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
+use muster_listener::Reserved;
 use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::range::{key_value, keys};
 use super::{Call, LONGEST_WAIT, Messages, Reply};
-use crate::kv::users::Span;
+use crate::kv::keys::Span;
 use crate::kv::watch::Watcher;
 use crate::kv::{self, Freshness, Keys, ReadError, Rejection};
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// A request for progress waits up to a second until all watches are at the same revision. Then it stays unanswered.
+/// The node drops a request for progress if the watches do not reach one revision within a second.
 const PATIENCE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(2);
 /// 1.5 MiB, as in etcd.
@@ -56,7 +57,7 @@ struct Open {
     /// The revision that the client has asked to start at, or 0.
     start: u64,
     fragments: bool,
-    /// Whether it wants its progress from time to time, and has had no event since the last time.
+    /// `None`: it has no `progress_notify`. `Some(true)`: it has had no event since the last report.
     is_quiet: Option<bool>,
     progress: Box<dyn Fn() -> u64>,
     cancel: AbortHandle,
@@ -151,7 +152,7 @@ impl Watches {
             wanted,
             previous: request.prev_kv,
             held: Vec::new(),
-            held_bytes: 0,
+            reserved: Vec::new(),
         };
         let batches =
             stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
@@ -262,29 +263,27 @@ struct Source {
     previous: bool,
     /// Events of a revision that is not complete yet.
     held: Vec<Event>,
-    held_bytes: usize,
+    /// Their share of the memory for watches.
+    reserved: Vec<Reserved>,
 }
 
 impl Source {
     async fn next(&mut self) -> Batch {
         loop {
-            for event in self.watcher.next().await? {
-                if self.wanted[usize::from(event.current.is_none())] {
-                    self.held_bytes +=
-                        size_of::<Event>() + self.held.push_mut(message(&event, self.previous)).encoded_len();
-                }
-            }
+            let (events, before) = (self.watcher.next().await?, self.held.len());
+            let wanted = events.iter().filter(|event| self.wanted[usize::from(event.current.is_none())]);
+            self.held.extend(wanted.map(|event| message(event, self.previous)));
             let progress = self.watcher.progress();
             let complete = self.held.partition_point(|event| revision_of(event) <= progress);
             if complete > 0 {
                 let rest = self.held.split_off(complete);
-                self.held_bytes = 0;
+                self.reserved.clear();
                 return Ok((std::mem::replace(&mut self.held, rest), progress));
             }
-            if self.call.app.events.has_room(self.held_bytes).is_err() {
-                // The revision is too large for the memory of watches. This error makes the client read the keys again.
-                return Err(Rejection::Compacted { oldest: progress + 2 }.into());
-            }
+            let bytes = self.held[before..].iter().map(|event| size_of::<Event>() + event.encoded_len()).sum();
+            // A revision may be too large for the memory of watches. This error makes the client read the keys again.
+            self.reserved
+                .push(self.call.app.events.reserve(bytes).map_err(|_| Rejection::Compacted { oldest: progress + 2 })?);
         }
     }
 }

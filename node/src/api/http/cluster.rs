@@ -24,8 +24,8 @@ pub(super) async fn set_config(
     name: &str,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, ConfigValue) = arguments(app, request, payload, &["value"]).await?;
-    let set = app.admin.set_config(name, &wanted.value, timeout).await;
-    Ok(answer::ok(&caller(request).audit(format_args!("set {name:.64} to {:?}", wanted.value), set)?))
+    let set = app.admin.set_config(name, &wanted.value, timeout);
+    Ok(answer::ok(&caller(request).audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
 }
 
 /// `POST /cluster/leader/transfer`.
@@ -35,9 +35,8 @@ pub(super) async fn transfer(
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, Transfer) = arguments(app, request, payload, &["to"]).await?;
-    let (moved, to) =
-        (app.admin.transfer(wanted.to, timeout).await, wanted.to.map_or("any voter".to_owned(), Into::into));
-    Ok(answer::ok(&caller(request).audit(format_args!("transfer the leadership to {to}"), moved)?))
+    let (moved, to) = (app.admin.transfer(wanted.to, timeout), wanted.to.map_or("any voter".to_owned(), Into::into));
+    Ok(answer::ok(&caller(request).audit(format!("transfer the leadership to {to}"), moved).await?))
 }
 
 /// `POST /cluster/revision`.
@@ -46,16 +45,16 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     if revision > HIGHEST_REVISION {
         return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {HIGHEST_REVISION}")));
     }
-    let skipped = app.keyspace.skip_to(revision, timeout).await;
+    let skipped = app.keyspace.skip_to(revision, timeout);
     Ok(answer::ok(&Revision {
-        revision: caller(request).audit(format_args!("raise the revision to {revision}"), skipped)?,
+        revision: caller(request).audit(format!("raise the revision to {revision}"), skipped).await?,
     }))
 }
 
 /// `GET /backup`. If it fails after its head, the connection breaks, and the file has no checksum.
 pub(super) async fn backup(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    let begun = app.admin.backup(Query::only_timeout(request)?).await;
-    let (revision, pieces) = caller(request).audit("make a backup", begun)?;
+    let begun = app.admin.backup(Query::only_timeout(request)?);
+    let (revision, pieces) = caller(request).audit("make a backup", begun).await?;
     let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
     answer::revision(response.headers_mut(), revision);
     Ok(response)
@@ -73,8 +72,8 @@ pub(super) async fn remove(
     struct Nothing {}
     let id = member(id)?;
     let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
-    let removed = if is_live { app.admin.leave(id, timeout).await } else { app.admin.remove(id, timeout).await };
-    caller(request).audit(format_args!("remove the member {id}"), removed)?;
+    let removed = app.admin.remove(id, is_live, timeout);
+    caller(request).audit(format!("remove the member {id}"), removed).await?;
     Ok(answer::ok(&app.admin.members()))
 }
 

@@ -69,13 +69,6 @@ pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Pa
 }
 
 async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, method: Method) -> Result<Reply, Status> {
-    let (body, _share) = body::read(app, request, payload, app.max_request_size() / 3 * 4).await.map_err(|error| {
-        match error.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
-            StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
-            _ => Status::new(Code::InvalidArgument, error.body().error.message),
-        }
-    })?;
     let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     let head = Head {
         method,
@@ -85,22 +78,31 @@ async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, meth
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),
     };
-    let requests = if etcd::converses(method) {
-        Requests::Many(stream::iter(objects(body)).map(Ok).boxed_local())
-    } else {
-        Requests::One(body)
+    let read = async |limit: usize| {
+        let (body, share) =
+            body::read(app, request, payload, limit / 3 * 4).await.map_err(|error| match error.status() {
+                StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
+                StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
+                _ => Status::new(Code::InvalidArgument, error.body().error.message),
+            })?;
+        Ok(match etcd::is_client_streaming(method) {
+            true => (Requests::Many(stream::iter(objects(body)).map(Ok).boxed_local()), share),
+            false => (Requests::One(body), share),
+        })
     };
-    // The call takes a place of its own.
-    let _aside = app.admission.await_client();
-    etcd::answer(app, head, requests).await
+    etcd::answer(app, head, read).await
 }
 
-/// Splits a body into its JSON values. The last piece may be invalid.
-fn objects(mut body: Bytes) -> impl Iterator<Item = Bytes> {
+/// Splits a body into its JSON values. The last piece may be invalid. The body is freed with the last piece.
+fn objects(body: Bytes) -> impl Iterator<Item = Bytes> {
+    let mut rest = Some(body);
     std::iter::from_fn(move || {
+        let mut body = rest.take()?;
         let mut values = serde_json::Deserializer::from_slice(&body).into_iter::<IgnoredAny>();
         let end = if values.next()?.is_ok() { values.byte_offset() } else { body.len() };
-        Some(body.split_to(end))
+        let first = body.split_to(end);
+        rest = Some(body);
+        Some(first)
     })
 }
 

@@ -19,6 +19,7 @@ use super::query::Query;
 use super::{answer, body, caller, idempotency, lease};
 use crate::api::AppState;
 use crate::api::admission::Aside;
+use crate::api::gate::Level;
 use crate::kv::{
     Freshness, Idempotency, Keys, Operation, PageQuery, Put, Reading, Rejection, Versioned, WriteError, Written,
 };
@@ -42,15 +43,13 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     allow()?;
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
-        (None, Some(wait)) => {
-            let reading = Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?;
-            allow().map(|()| reading)?
-        }
+        (None, Some(wait)) => Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?,
         (_, None) => {
             let _aside = aside(app, freshness)?;
             app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
         }
     };
+    allow()?;
     let current = reading.data.as_ref().map(|found| found.modify_revision);
     let mut response = match (conditions.judge(current), &reading.data) {
         (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
@@ -168,12 +167,15 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     };
     let (freshness, timeout) = (query.freshness()?, query.timeout()?);
     query.finish()?;
-    app.gate.allow_read(&caller(request), &wanted.keys)?;
+    let keys = wanted.keys.clone();
+    let allow = || app.gate.allow_read(&caller(request), &keys);
+    allow()?;
     // Taken first: a page from before the history began cannot be continued at its revision.
     let history = app.keyspace.history();
     let aside = aside(app, freshness)?;
     let reading = app.keyspace.list(wanted, freshness, timeout).await?;
     drop(aside);
+    allow()?;
     // Checked before the page is encoded, which costs many times as much as reading it.
     app.outgoing.has_room(reading.data.size() / 3 * 4)?;
     let mut response = answer::ok(&answer::page(&reading.data, keys_only));
@@ -190,10 +192,12 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     let mut query = Query::parse(request.query_string())?;
     let (page, freshness, timeout) = ((query.number("revision")?, query.page()?), query.freshness()?, query.timeout()?);
     query.finish()?;
-    app.gate.allow_read(&caller(request), &Keys::One(key.clone()))?;
+    let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
+    allow()?;
     let aside = aside(app, freshness)?;
     let reading = app.keyspace.versions(key.clone(), page, freshness, timeout).await?;
     drop(aside);
+    allow()?;
     let (versions, more) = &reading.data;
     let events =
         versions.iter().map(|(revision, found)| answer::event(&key, *revision, found.as_ref(), None)).collect();
@@ -207,9 +211,9 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
 pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
     let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
-    let compacted = app.keyspace.compact(revision, timeout).await;
+    let compacted = app.keyspace.compact(revision, timeout);
     let oldest_revision =
-        match caller(request).audit(format_args!("compact the history before revision {revision}"), compacted) {
+        match caller(request).audit(format!("compact the history before revision {revision}"), compacted).await {
             Ok(()) => revision,
             Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
             Err(error) => return Err(error.into()),
@@ -274,7 +278,12 @@ impl Options {
 
     /// The mark by which the cluster recognises a retry.
     pub(super) fn mark(&self, request: &HttpRequest, operation: &Operation) -> Result<Option<Idempotency>, ApiError> {
-        idempotency::of(request.headers(), self.session, operation)
+        let mut mark = idempotency::of(request.headers(), self.session, operation)?;
+        if let (Some(mark), None, Some(user)) = (&mut mark, self.session, caller(request).name()) {
+            // Each user has keys of its own. No key of a caller has this character.
+            mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
+        }
+        Ok(mark)
     }
 }
 
@@ -284,6 +293,10 @@ pub(super) async fn write(
     operation: Operation,
     options: Options,
 ) -> Result<Written, ApiError> {
+    if !app.keyspace.is_in_touch() {
+        Box::pin(app.keyspace.get_in_touch(options.timeout)).await?;
+        Box::pin(super::let_in(app, request, Level::User)).await?;
+    }
     let idempotency = options.mark(request, &operation)?;
     app.gate.allow_write(&caller(request), &operation, options.timeout).await?;
     Ok(app.keyspace.write(operation, idempotency, options.timeout).await?)

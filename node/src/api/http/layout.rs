@@ -29,6 +29,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     query.finish()?;
     match (key, show.as_deref()) {
         (Some(key), None) => {
+            app.keyspace.has_data()?;
             app.gate.allow_keys(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()))?;
             Ok(answer::ok(&owners(app, &key).await?))
         }
@@ -49,8 +50,8 @@ pub(super) async fn forget(
 ) -> Result<HttpResponse, ApiError> {
     let id = cluster::member(id)?;
     let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
-    let forgotten = app.admin.forget(&app.ring, id, force, timeout).await;
-    caller(request).audit(format_args!("forget the ring's data of {id}"), forgotten)?;
+    let forgotten = app.admin.forget(&app.ring, id, force, timeout);
+    caller(request).audit(format!("forget the ring's data of {id}"), forgotten).await?;
     Ok(answer::ok(&overview(app)?))
 }
 

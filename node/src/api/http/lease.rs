@@ -23,7 +23,7 @@ pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payloa
     let options = Options::only(request)?;
     let (Grant { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
     let mark = options.mark(request, &Operation::Grant { id: None, ttl_ms: millis(ttl.0)? })?;
-    Ok(answer::ok(&Granted { id: app.keyspace.grant(ttl.0, mark, options.timeout).await?, ttl }))
+    Ok(answer::ok(&Granted { id: app.keyspace.grant(None, ttl.0, mark, options.timeout).await?, ttl }))
 }
 
 /// `POST /leases/{id}/renew`.
@@ -91,10 +91,9 @@ pub(super) async fn lock(
 
 /// `GET` and `HEAD /locks/{name}`.
 pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
-    let holder = app
-        .keyspace
-        .holder(&allowed(app, request, &name(raw_name)?, Access::Read)?, Query::only_timeout(request)?)
-        .await?;
+    let (name, timeout) = (name(raw_name)?, Query::only_timeout(request)?);
+    let holder = app.keyspace.holder(&allowed(app, request, &name, Access::Read)?, timeout).await?;
+    allowed(app, request, &name, Access::Read)?;
     holder.map(held).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
 }
 

@@ -295,7 +295,7 @@ impl Route {
         matches!(self, Self::Live | Self::Ready | Self::Health | Self::Metrics)
     }
 
-    /// Who may use it. The handlers check the keys.
+    /// The privilege that it requires. Handlers check keys separately.
     fn level(self, verb: Verb) -> Level {
         use Route::*;
         match self {
@@ -309,6 +309,15 @@ impl Route {
     }
 }
 
+/// Identifies the client, checks its level, and stores it in the request.
+async fn let_in(app: &AppState, request: &HttpRequest, level: Level) -> Result<(), ApiError> {
+    let proof = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
+    let caller = app.gate.identify(proof, muster_listener::peer(request)).await?;
+    app.gate.allow(&caller, level)?;
+    request.extensions_mut().insert(caller);
+    Ok(())
+}
+
 /// Handles a request if its client may use the route.
 async fn guarded(
     app: &Arc<AppState>,
@@ -317,19 +326,22 @@ async fn guarded(
     at: At<'_>,
 ) -> Result<HttpResponse, ApiError> {
     let level = at.route.level(at.verb);
-    // A node without data answers questions about itself, and refuses reads of keys at once.
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
-    if is_uninformed && !at.verb.only_reads() {
-        app.gate.informed(Query::parse(request.query_string())?.timeout()?).await?;
+    // A put catches up later, in `kv::write`, so that its body counts against the budget while it waits.
+    let needs_leader =
+        level != Level::Anyone && !at.verb.only_reads() && !matches!(at.route, Route::Login | Route::Key);
+    if matches!(at.route, Route::RingKey | Route::RingKeys) {
+        // The ring works without a leader, and then goes by the users that this node has.
+        app.keyspace.has_data()?;
+    } else if (needs_leader || at.route == Route::Backup) && !app.keyspace.is_in_touch() {
+        Box::pin(app.keyspace.get_in_touch(Query::timeout_of(request))).await?;
     }
     // Without users, only the log of changes needs the caller.
     if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
-        let proof = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
-        let caller = app.gate.identify(proof, muster_listener::peer(request)).await?;
-        app.gate.allow(&caller, level)?;
-        request.extensions_mut().insert(caller);
+        let_in(app, request, level).await?;
     }
     let response = handle(app, request, payload, at).await;
+    // A node without data answers questions about itself. Reads of keys fail, unless they wait for the data.
     if is_uninformed && at.verb.only_reads() && app.gate.is_enabled() {
         return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
     }

@@ -104,6 +104,11 @@ impl<'a> Query<'a> {
         self.duration(name)?.map(|wanted| wait(name, wanted)).transpose()
     }
 
+    /// The `timeout` of a request whose handler has not checked its query yet.
+    pub(super) fn timeout_of(request: &'a HttpRequest) -> Duration {
+        Self::parse(request.query_string()).and_then(|mut query| query.timeout()).unwrap_or(DEFAULT_TIMEOUT)
+    }
+
     /// The query of a request that knows `timeout` and nothing else.
     pub(super) fn only_timeout(request: &'a HttpRequest) -> Result<Duration, ApiError> {
         let mut query = Self::parse(request.query_string())?;

@@ -14,7 +14,7 @@ use muster_etcd::{Client, Method};
 use tokio::time::{Instant, sleep};
 
 use super::store::Store;
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 
 /// How often the import looks for leases that are due. The shortest lease has two seconds.
 const LOOK: Duration = Duration::from_millis(200);
@@ -58,6 +58,12 @@ impl Leases {
         Ok(())
     }
 
+    /// Gives all leases their whole TTL.
+    pub(super) async fn renew_all(&self, muster: &mut Store) -> Result<(), Failure> {
+        let all: Vec<i64> = self.0.borrow().keys().copied().collect();
+        keep_alive(&all, muster).await
+    }
+
     /// Renews the leases that etcd still has, until a store fails.
     pub(super) async fn renew(self, mut etcd: Store, mut muster: Store) -> Failure {
         let Err(failure) = tokio::select! {
@@ -85,21 +91,29 @@ impl Leases {
                 *next = now + *pause;
                 due.push(*id);
             }
-            for ids in due.chunks(TOGETHER) {
-                let renew = async |client: &Client| {
-                    let mut stream = client.open(Method::LeaseKeepAlive).await?;
-                    for id in ids {
-                        stream.send(&Lease { id: *id }).await?;
-                    }
-                    for _ in ids {
-                        stream.next::<LeaseResponse>().await?;
-                    }
-                    Ok(())
-                };
-                muster.attempt(renew).await?;
-            }
+            keep_alive(&due, muster).await?;
         }
     }
+}
+
+async fn keep_alive(due: &[i64], muster: &mut Store) -> Result<(), Failure> {
+    for ids in due.chunks(TOGETHER) {
+        let renew = async |client: &Client| {
+            let (mut stream, mut ended) = (client.open(Method::LeaseKeepAlive).await?, None);
+            for id in ids {
+                stream.send(&Lease { id: *id }).await?;
+            }
+            for _ in ids {
+                ended = ended.or(stream.next::<LeaseResponse>().await?.filter(|renewed| renewed.ttl == 0));
+            }
+            Ok(ended)
+        };
+        if let Some(LeaseResponse { id, .. }) = muster.attempt(renew).await? {
+            let why = format!("the import was too late to renew the lease {id:x}, so Muster has lost its keys");
+            return Err(Failure::new(Status::Failed, format!("{why}; begin again with --replace")));
+        }
+    }
+    Ok(())
 }
 
 async fn list(etcd: &mut Store) -> Result<HashSet<i64>, Failure> {

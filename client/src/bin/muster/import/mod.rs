@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use muster_client::api::key::MAX_STORED_KEY;
 use muster_client::http::Credentials;
 use muster_etcd::messages::{
     DeleteRangeRequest, DeleteRangeResponse, EventType, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp,
@@ -142,7 +143,12 @@ impl Copier {
         let (mut from, mut leased) = (Some(ALL), Vec::new());
         while let Some(page) = page(&mut self.etcd, &mut from, revision).await? {
             for kv in page {
-                if kv.lease == 0 { self.write(EventType::PUT, kv).await? } else { leased.push(kv) }
+                if kv.lease == 0 {
+                    self.write(EventType::PUT, kv).await?;
+                } else {
+                    // Copied, because they are slices of the whole page.
+                    leased.push(KeyValue { key: kv.key.to_vec().into(), value: kv.value.to_vec().into(), ..kv });
+                }
             }
         }
         // The oldest key holds a lock or wins an election, so these keys keep their order.
@@ -207,6 +213,12 @@ impl Copier {
     }
 
     async fn write(&mut self, kind: i32, KeyValue { key, value, lease, .. }: KeyValue) -> Result<(), Failure> {
+        if key.len() > MAX_STORED_KEY {
+            return Err(Failure::new(
+                Status::Failed,
+                format!("the key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii()),
+            ));
+        }
         let ((operations, keys, bytes), size) = (&self.batch, key.len() + value.len());
         // A key with a lease gets a revision of its own, which keeps the order of waiters.
         if operations.len() == OPERATIONS || keys.contains(&key) || bytes + size > BYTES || lease != 0 {
@@ -241,6 +253,7 @@ impl Copier {
             );
             return Err(Failure::new(Status::Failed, why));
         }
+        self.leases.renew_all(&mut self.muster).await?;
         output::line(&format!(
             "Muster has the {} that etcd had at revision {end}",
             output::count(found.0, "key", "keys")
@@ -249,7 +262,7 @@ impl Copier {
             latest if latest > end => Err(Failure::new(
                 Status::ConditionNotMet,
                 format!(
-                    "etcd has gone on to revision {latest}: a client still writes, or a lease has ended. Muster lacks those changes"
+                    "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks those changes"
                 ),
             )),
             _ => Ok(()),
@@ -266,7 +279,7 @@ fn revision(response: &RangeResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// The next keys, if there is a key to go on `from`.
+/// Reads the page that starts at `from`. `None` after the last page.
 async fn page(store: &mut Store, from: &mut Option<Bytes>, revision: i64) -> Result<Option<Vec<KeyValue>>, Failure> {
     let Some(key) = from.take() else { return Ok(None) };
     let page: RangeResponse = store

@@ -76,7 +76,15 @@ impl Store {
                 || [muster_etcd::Status::INVALID_TOKEN, muster_etcd::Status::OVERLOADED].contains(&error);
             if !may_pass || Instant::now() >= until || (untried == 0 && !self.has_answered) {
                 let status = if may_pass { Status::NoNode } else { Status::Failed };
-                return Err(Failure::new(status, format!("{} at {}: {}", self.name, self.urls[0], error.message)));
+                let hint = if may_pass && !self.has_answered {
+                    "; check the address, its scheme and the certificates"
+                } else {
+                    ""
+                };
+                return Err(Failure::new(
+                    status,
+                    format!("{} at {}: {}{hint}", self.name, self.urls[0], error.message),
+                ));
             }
             self.reconnect().await;
         }
