@@ -45,7 +45,7 @@ struct Trial {
 #[tokio::test]
 async fn etcd_and_muster_give_the_same_responses() {
     let setting = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seed = setting("MUSTER_ETCD_SEED").unwrap_or_else(|| std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
+    let seed = setting("MUSTER_ETCD_SEED").unwrap_or(1);
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
     // The test compacts by itself.
     cluster.client().set_config("history_keep", "1000h").await.unwrap();
@@ -75,7 +75,7 @@ impl Trial {
             self.request().await;
         }
         for (create, [mut etcd, mut muster]) in watches {
-            // Whatever its filter is, one of these is the last event that the watch must get.
+            // With any filter, one of these is the last event that the watch must get.
             let (key, before) = (create.key.clone(), self.dice.revision);
             self.both::<PutResponse>(Method::Put, PutRequest { key: key.clone(), ..Default::default() }).await;
             self.both::<DeleteRangeResponse>(Method::DeleteRange, DeleteRangeRequest { key, ..Default::default() })

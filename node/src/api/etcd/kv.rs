@@ -39,6 +39,16 @@ enum Read {
 
 /// `Put`.
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
+    let lease = lease::id(request.lease);
+    let result = store(call, request).await;
+    // Outside a transaction, etcd reports a missing lease before a missing key.
+    if let Some(lease) = lease.filter(|_| result.as_ref().err() == Some(&Status::NO_KEY)) {
+        Box::pin(call.app.keyspace.lease(lease, None, 0, call.timeout)).await?;
+    }
+    result
+}
+
+async fn store(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     if request.prev_kv {
         let (header, only) = Box::pin(alone(call, request.into())).await?;
         return Ok(PutResponse { header, ..only.response_put.unwrap_or_default() });
