@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_e2e::cli::{CommandOutput, muster, muster_reading};
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::Answer;
@@ -89,8 +89,9 @@ async fn serves(cluster: &Cluster, step: &str) {
 }
 
 /// Adds the user root.
-async fn add_user(cluster: &Cluster, node: usize) -> CommandOutput {
-    muster_reading(&["-e", &cluster.endpoint(node), "--timeout", "2s", "user", "add", "root"], b"secret\n").await
+async fn add_user(cluster: &Cluster, node: usize) -> Answer {
+    let change = json!({"add_user": {"user": "root", "password": "secret"}});
+    cluster.http.post(cluster.nodes[node].url("/users"), &change).send().await.unwrap()
 }
 
 /// An upgraded node must serve etcd's API and backups. It must refuse users, and name the old nodes as the reason.
@@ -101,7 +102,7 @@ async fn serves_all_but_users(cluster: &Cluster, new: usize, old: &[usize]) {
     assert_eq!(read.text(), "new");
     muster(&["-e", &endpoint, "backup", backup.path().join("file").to_str().unwrap()]).await.exits(0);
     // An old node would stop at a user in the log, and fail the requests that follow.
-    let why = add_user(cluster, new).await.err;
+    let why = add_user(cluster, new).await.error().message;
     let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
     assert!(names_them && why.contains("need release 3.2"), "{why}");
 }
@@ -142,8 +143,6 @@ async fn a_rolling_upgrade_fails_no_write() {
             }
         }
     }
-    // Gossip may not have spread the last upgrade yet.
-    eventually("a user is added", SOON, async || (add_user(&cluster, 0).await.status == Some(0)).then_some(())).await;
     assert_eq!(cluster.http.get(cluster.nodes[0].url("/d/early")).ok().await.text(), "old");
     // Upgrade the registry too.
     assert_eq!(cluster.registry.process.terminate(STOP).await.code(), Some(0));
@@ -154,6 +153,9 @@ async fn a_rolling_upgrade_fails_no_write() {
     for history in &histories {
         history.check(&there);
     }
+    // Gossip may not have spread the last upgrade yet.
+    eventually("a user is added", SOON, async || add_user(&cluster, 0).await.is_ok().then_some(())).await;
+    cluster.http.get(cluster.nodes[0].url("/kv/early")).expect(401).await;
     let counts: Vec<String> = histories.iter().map(History::counts).collect();
     figure("upgrade from the previous release, writes", &counts.join("; "));
     assert_eq!(failed(&histories), Vec::<String>::new());
