@@ -148,7 +148,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
         etcdctl(&url, &["--user", "root:secret", "lease", "timetolive", "8", "--keys"]).await.out.contains("[lock/8]")
     );
 
-    // What etcdctl saves from Muster can be restored too.
+    // A file that etcdctl saves from Muster can be restored too.
     etcdctl(&url, &["--user", "root:secret", "snapshot", "save", &file]).await.exits(0);
     muster(&["restore", &file, "--data-dir", &format!("{data}-again")]).await.exits(0);
 }

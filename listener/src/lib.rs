@@ -55,7 +55,7 @@ const SEND_BUFFER: usize = 256 * 1024;
 /// After a minute of silence, the kernel checks whether the client is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// What a service offers besides its routes.
+/// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
 pub struct Site {
     /// On loopback, the server answers only to localhost, to IP addresses and to these host names.

@@ -35,7 +35,7 @@ pub struct User {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Permission {
-    /// What it allows.
+    /// Whether it allows reads, writes or both.
     pub access: Access,
     /// The keys.
     pub keys: Scope,
@@ -44,7 +44,7 @@ pub struct Permission {
     pub keyspace: Space,
 }
 
-/// What a permission allows.
+/// The kind of access that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {

@@ -69,7 +69,7 @@ pub enum Step {
     Txn(#[serde(deserialize_with = "nested")] Txn),
 }
 
-/// What a transaction did. The results of its reads follow from that and from the history.
+/// The effects of a transaction. The results of its reads follow from them and from the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
     /// The revision that it took, or else the one at which it read.

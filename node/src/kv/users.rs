@@ -44,7 +44,7 @@ pub struct User {
     pub roles: BTreeSet<String>,
 }
 
-/// What proves that a client is a user.
+/// The proof that a client is a user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
     /// The bcrypt hash of the password; `None`: the user needs a certificate.
@@ -56,7 +56,7 @@ pub struct Secrets {
 /// The right to use some keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
-    /// What it allows.
+    /// Whether it allows reads, writes or both.
     pub access: Access,
     /// The keyspace.
     pub space: Space,

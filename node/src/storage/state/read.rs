@@ -29,7 +29,7 @@ pub(super) fn parse_applied(generation: &Generation, row: Option<Bytes>) -> Resu
         .ok_or_else(|| generation.unreadable(APPLIED))
 }
 
-/// What the cluster keeps beside the keys.
+/// The state that the cluster keeps beside the keys.
 pub(super) struct ClusterRows {
     pub(super) configuration: BTreeMap<String, String>,
     pub(super) layout: Layout,
