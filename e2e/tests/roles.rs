@@ -134,7 +134,7 @@ async fn each_call_allows_exactly_the_callers_in_the_table() {
                 let mut client = client.clone();
                 client.metadata.insert("token", token.parse().unwrap());
                 let mut stream = client.open(*method).await.unwrap();
-                stream.send_bytes(protobuf(*method, body), true).unwrap();
+                stream.send_bytes(protobuf(*method, body), true);
                 let text = match method {
                     Method::Watch => next::<WatchResponse>(&mut stream).await.cancel_reason,
                     _ => stream.next::<Empty>().await.err().map(|status| status.to_string()).unwrap_or_default(),

@@ -63,8 +63,7 @@ impl Client {
     /// Begins a call with one request. The errors are the same.
     pub async fn ask(&self, method: Method, request: &impl Message) -> Result<Stream, Status> {
         let mut stream = self.open(method).await?;
-        // If the server has refused the call already, the response says why.
-        let _ = stream.requests.send_data(grpc::frame(request), true);
+        stream.send_bytes(grpc::frame(request), true);
         Ok(stream)
     }
 
@@ -79,17 +78,14 @@ impl Client {
 }
 
 impl Stream {
-    /// Sends a request.
-    ///
-    /// # Errors
-    /// When the call has ended.
-    pub async fn send(&mut self, request: &impl Message) -> Result<(), Status> {
-        grpc::send(&mut self.requests, grpc::frame(request)).await
+    /// Sends a request. The server may have ended the call already. Then [`Self::next`] returns the reason.
+    pub async fn send(&mut self, request: &impl Message) {
+        let _ = grpc::send(&mut self.requests, grpc::frame(request)).await;
     }
 
-    /// Sends any bytes, and with `is_last` ends the requests. The errors are the same.
-    pub fn send_bytes(&mut self, bytes: Bytes, is_last: bool) -> Result<(), Status> {
-        Ok(self.requests.send_data(bytes, is_last)?)
+    /// Like [`Self::send`], for any bytes. `is_last` ends the requests.
+    pub fn send_bytes(&mut self, bytes: Bytes, is_last: bool) {
+        let _ = self.requests.send_data(bytes, is_last);
     }
 
     /// The next response; `None` after the last. Cancel-safe. Do not call it again after `None` or an error.
@@ -114,5 +110,32 @@ impl Stream {
                 None => Err(Status::new(Code::Unavailable, "the response ended without a gRPC status")),
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+    use crate::messages::Empty;
+
+    #[tokio::test]
+    async fn a_refusal_that_overtakes_the_request_is_not_lost() {
+        let (near, far) = tokio::io::duplex(1024);
+        tokio::spawn(async {
+            let mut connection = h2::server::handshake(far).await.unwrap();
+            while let Some(Ok((_, mut respond))) = connection.accept().await {
+                let mut response = http::Response::new(());
+                grpc::write_status(&Err(Status::OVERLOADED), response.headers_mut());
+                respond.send_response(response, true).unwrap();
+            }
+        });
+        let client = Client::new(near, "http://test").await.unwrap();
+        let mut stream = client.open(Method::Watch).await.unwrap();
+        poll_fn(|cx| stream.requests.poll_reset(cx)).await.unwrap();
+        stream.send(&Empty {}).await;
+        stream.send_bytes(Bytes::new(), true);
+        assert_eq!(stream.next::<Empty>().await, Err(Status::OVERLOADED));
     }
 }

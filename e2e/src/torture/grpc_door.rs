@@ -62,8 +62,7 @@ impl Door for GrpcDoor {
             let response = tokio::select! {
                 response = stream.next::<WatchResponse>() => response,
                 _ = ticks.tick() => {
-                    // If the stream has ended, its next response says so.
-                    let _ = stream.send(&request).await;
+                    stream.send(&request).await;
                     request = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
                     continue;
                 }

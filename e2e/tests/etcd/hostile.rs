@@ -44,7 +44,7 @@ async fn malformed_requests_get_a_clear_error() {
     ];
     for (bytes, code, text) in cases {
         let mut stream = client.open(Method::Txn).await.unwrap();
-        stream.send_bytes(bytes, true).unwrap();
+        stream.send_bytes(bytes, true);
         let status = stream.next::<TxnResponse>().await.unwrap_err();
         assert!(status.code == code && status.message.contains(text), "{status}, not {text}");
     }
@@ -84,7 +84,7 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     );
     let mut streams = Vec::new();
     for _ in 0..300 {
-        streams.push_mut(sender.open(Method::Put).await.unwrap()).send_bytes(unfinished.clone(), false).unwrap();
+        streams.push_mut(sender.open(Method::Put).await.unwrap()).send_bytes(unfinished.clone(), false);
     }
     let ends = streams.iter_mut().map(|stream| Box::pin(stream.next::<PutResponse>()));
     assert_eq!(futures_util::future::select_all(ends).await.0, Err(Status::OVERLOADED));
@@ -118,10 +118,7 @@ async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
     let from_the_start = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
     let mut unread = stalled.open(Method::Watch).await.unwrap();
     for _ in 0..20 {
-        unread
-            .send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() })
-            .await
-            .unwrap();
+        unread.send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() }).await;
     }
     // Three watches in turn take longer than the first stream needs to fill its window.
     for _ in 0..3 {

@@ -51,7 +51,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
     // One delete has 6 MB of previous values. Two watches share a stream, and only one takes fragments.
     let (mut stream, _) = watch(&client, WatchCreateRequest { prev_kv: true, fragment: true, ..watching("k/") }).await;
     let second = WatchCreateRequest { prev_kv: true, ..watching("k/") };
-    stream.send(&WatchRequest { create_request: Some(second), ..Default::default() }).await.unwrap();
+    stream.send(&WatchRequest { create_request: Some(second), ..Default::default() }).await;
     assert_eq!(next::<WatchResponse>(&mut stream).await.watch_id, 1);
     let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: true };
     assert_eq!(client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 20);
@@ -72,7 +72,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let (mut stream, _) = watch(&client, watching("a")).await;
-    stream.send(&WatchRequest { create_request: Some(watching("b")), ..Default::default() }).await.unwrap();
+    stream.send(&WatchRequest { create_request: Some(watching("b")), ..Default::default() }).await;
     assert!(next::<WatchResponse>(&mut stream).await.created);
     let writer = client.clone();
     let writes = tokio::spawn(async move {
@@ -84,7 +84,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     let (mut events, mut answers, ask) =
         (0, 0, WatchRequest { progress_request: Some(Empty {}), ..Default::default() });
     while answers < 100 {
-        stream.send(&ask).await.unwrap();
+        stream.send(&ask).await;
         let response: WatchResponse = next(&mut stream).await;
         events += response.events.len() as i64;
         if response.watch_id == -1 {

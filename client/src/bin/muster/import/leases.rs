@@ -101,7 +101,7 @@ async fn keep_alive(due: &[i64], muster: &mut Store) -> Result<(), Failure> {
         let renew = async |client: &Client| {
             let (mut stream, mut ended) = (client.open(Method::LeaseKeepAlive).await?, None);
             for id in ids {
-                stream.send(&Lease { id: *id }).await?;
+                stream.send(&Lease { id: *id }).await;
             }
             for _ in ids {
                 ended = ended.or(stream.next::<LeaseResponse>().await?.filter(|renewed| renewed.ttl == 0));

@@ -45,7 +45,8 @@ impl Store {
     pub(super) async fn watch(&mut self, request: &impl Message) -> Result<Stream, Failure> {
         self.attempt(async |client| {
             let mut stream = client.open(Method::Watch).await?;
-            stream.send(request).await.map(|()| stream)
+            stream.send(request).await;
+            Ok(stream)
         })
         .await
     }
