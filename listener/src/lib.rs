@@ -6,6 +6,7 @@
 //! actix answers a request that it cannot parse with a bare 400, 408 or 431, without a body. No route sees such a
 //! request.
 
+mod authority;
 mod endless;
 mod files;
 mod guard;

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use crate::authority::Renamer;
 use crate::tls::{Peer, Socket};
 use crate::watch::Progress;
 
@@ -17,13 +18,15 @@ pub(crate) struct WatchedStream {
     stream: Option<Socket>,
     /// The first bytes, which were read to tell the protocol.
     first: Vec<u8>,
+    /// Only for HTTP/2.
+    renamer: Option<Renamer>,
     pub(crate) peer: Rc<Peer>,
     pub(crate) progress: Rc<Progress>,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: Socket, peer: Peer, progress: Rc<Progress>) -> Self {
-        Self { stream: Some(stream), first: Vec::new(), peer: Rc::new(peer), progress }
+        Self { stream: Some(stream), first: Vec::new(), renamer: None, peer: Rc::new(peer), progress }
     }
 
     /// Whether the client begins with the preface of HTTP/2.
@@ -31,7 +34,9 @@ impl WatchedStream {
         let mut first = [0; 3];
         self.read_exact(&mut first).await?;
         self.first = first.into();
-        Ok(&first == b"PRI")
+        // The preface has 24 bytes.
+        self.renamer = (&first == b"PRI").then(|| Renamer::after(24 - first.len()));
+        Ok(self.renamer.is_some())
     }
 
     fn stream(&mut self) -> io::Result<Pin<&mut Socket>> {
@@ -60,6 +65,9 @@ impl AsyncRead for WatchedStream {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => read,
         };
+        if let Some(renamer) = &mut self.renamer {
+            renamer.rename(&mut into.filled_mut()[before..]);
+        }
         self.progress.read(into.filled().len() - before);
         if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
             self.progress.has_left.send_replace(true);
