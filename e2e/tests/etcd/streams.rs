@@ -96,6 +96,28 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
 }
 
 #[tokio::test]
+async fn a_follower_shows_the_writes_that_it_has_answered() {
+    let mut cluster = super::empty(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let client = connect(cluster.endpoint(follower)).await.unwrap();
+    // While another watch is open, the node reads new events in rounds.
+    let _other = watch(&client, watching("other")).await;
+    for _ in 0..50 {
+        let written = put(&client, "k", "", 0).await;
+        let read = range(&client, RangeRequest { serializable: true, ..prefix("k") }).await;
+        assert_eq!(revision(&read.header), written);
+
+        let written = put(&client, "k", "", 0).await;
+        assert_eq!(revision(&watch(&client, watching("k")).await.1.header), written);
+
+        let start_revision = put(&client, "k", "", 0).await;
+        put(&client, "k", "", 0).await;
+        let (mut stream, _) = watch(&client, WatchCreateRequest { start_revision, ..watching("k") }).await;
+        assert_eq!(next::<WatchResponse>(&mut stream).await.events.len(), 2, "past events come together");
+    }
+}
+
+#[tokio::test]
 async fn a_waiter_that_leaves_does_not_block_an_election() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();

@@ -4,7 +4,7 @@
 //! as the client wants.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,6 +65,8 @@ pub struct Keyspace {
     arrivals: Arrivals,
     /// The number of requests that pause before they try again.
     retrying: AtomicU32,
+    /// The highest revision of a write that this node has answered.
+    answered: AtomicU64,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -94,6 +96,7 @@ impl Keyspace {
             session: Session::new(world::uuid().as_u128()),
             arrivals,
             retrying: AtomicU32::new(0),
+            answered: AtomicU64::new(0),
         }
     }
 
@@ -269,8 +272,23 @@ impl Keyspace {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
             Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
+            outcome @ (Outcome::Put { revision, .. }
+            | Outcome::Deleted { revision, .. }
+            | Outcome::PrefixDeleted { revision, .. }
+            | Outcome::Txn { revision, .. }) => {
+                self.answered.fetch_max(revision, Ordering::Relaxed);
+                Ok(outcome)
+            }
             outcome => Ok(outcome),
         }
+    }
+
+    /// The freshness that includes the writes which this node has answered. A follower may answer a write before it has
+    /// applied it. Without a leader it cannot catch up, so its present state has to do.
+    pub fn own_writes(&self) -> Freshness {
+        let answered = Some(self.answered.load(Ordering::Relaxed));
+        let min_revision = answered.filter(|answered| *answered > self.revision() && self.leader().is_some());
+        Freshness { min_revision, ..Freshness::default() }
     }
 
     /// Sets a value of the replicated configuration, waiting like [`Self::write`].

@@ -78,6 +78,9 @@ pub struct Watcher {
     watches: Arc<Watches>,
     id: u64,
     keys: Keys,
+    /// The end of the history when the watch began. The watch does not wait for the dispatcher to get there, so its
+    /// past events come together, as clients of etcd expect.
+    past: Cursor,
     /// The last event so far of a revision that may have more.
     held: Option<Arc<Event>>,
 }
@@ -91,15 +94,16 @@ impl Watches {
     /// Watches keys from a revision on.
     pub fn watch(self: &Arc<Self>, keys: Keys, from: u64) -> Watcher {
         let mut table = self.table.lock();
+        let past = self.end();
         if table.slots.is_empty() {
-            table.restart(self.end());
+            table.restart(past);
             self.wanted.notify_one();
         }
         table.last_id += 1;
         let (id, next) = (table.last_id, Cursor::at(from).into());
         table.slots.insert(id, Slot { keys: keys.clone(), next, is_idle: false, waker: None });
-        table.advance(id, next, true);
-        Watcher { watches: self.clone(), id, keys, held: None }
+        table.advance(id, next, next.at >= past);
+        Watcher { watches: self.clone(), id, keys, past, held: None }
     }
 
     /// The number of watches.
@@ -257,7 +261,7 @@ impl Watcher {
                 return Poll::Pending;
             }
             let next = slot.next;
-            Poll::Ready((next, table.recent_from(next.at)))
+            Poll::Ready((next, if table.position.at < self.past { Vec::new() } else { table.recent_from(next.at) }))
         })
         .await;
         if pieces.is_empty() {

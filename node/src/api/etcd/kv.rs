@@ -16,8 +16,8 @@ use super::range::{MOST_AT_ONCE, Query, keys};
 use super::{Call, lease};
 use crate::flags::LARGEST_VALUE;
 use crate::kv::{
-    Compare, Condition, Field, Freshness, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
-    Txn, WriteError,
+    Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step, Txn,
+    WriteError,
 };
 use crate::storage::state::Reader;
 
@@ -105,9 +105,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     reads.try_each(&mut |query| call.app.gate.allow_read(&call.caller, &query.keys))?;
     let (response, revision) = if txn.only_reads() {
         let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, Some(reader));
-        let reading =
-            Box::pin(keyspace.read(None, Freshness { linearizable, ..Freshness::default() }, call.timeout, read))
-                .await?;
+        let reading = Box::pin(keyspace.read(None, call.freshness(!linearizable), call.timeout, read)).await?;
         (reading.data, reading.revision)
     } else {
         let deadline = Instant::now() + call.timeout;

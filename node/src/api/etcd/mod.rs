@@ -42,6 +42,7 @@ pub(crate) use range::versioned;
 
 use super::AppState;
 use super::gate::{Caller, Level};
+use crate::kv::Freshness;
 use crate::metrics::{Kind, Text, Times};
 
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
@@ -317,6 +318,11 @@ impl Call {
     /// The header with the revision that this node has now.
     fn now(&self) -> Option<Header> {
         self.header(self.app.keyspace.revision())
+    }
+
+    /// A member of etcd applies a write before it answers. So even a serializable read sees the node's own writes.
+    fn freshness(&self, serializable: bool) -> Freshness {
+        if serializable { self.app.keyspace.own_writes() } else { Freshness::LINEARIZABLE }
     }
 
     fn done(&self) -> Done {

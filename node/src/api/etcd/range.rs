@@ -65,7 +65,8 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, S
     let query = Query::new(request)?;
     if let (Keys::One(key), None) = (&query.keys, query.revision()) {
         call.app.gate.allow_read(&call.caller, &query.keys)?;
-        let reading = call.app.keyspace.get(key, None, query.freshness(), call.timeout).await?;
+        let reading =
+            call.app.keyspace.get(key, None, call.freshness(query.request.serializable), call.timeout).await?;
         call.app.gate.allow_read(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
         let kvs =
@@ -111,7 +112,8 @@ async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64),
     call.app.gate.allow_read(&call.caller, &query.keys)?;
     let (own, counts) = (query.clone(), call.app.etcd.counts.clone());
     let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
-    let reading = call.app.keyspace.read(query.revision(), query.freshness(), call.timeout, read).await?;
+    let freshness = call.freshness(query.request.serializable);
+    let reading = call.app.keyspace.read(query.revision(), freshness, call.timeout, read).await?;
     call.app.gate.allow_read(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
     Ok((
@@ -164,10 +166,6 @@ impl Query {
 
     pub(super) fn revision(&self) -> Option<u64> {
         (self.request.revision > 0).then_some(self.request.revision as u64)
-    }
-
-    fn freshness(&self) -> Freshness {
-        Freshness { linearizable: !self.request.serializable, ..Freshness::default() }
     }
 
     fn limit(&self) -> usize {

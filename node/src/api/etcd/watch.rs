@@ -21,7 +21,7 @@ use super::range::{key_value, keys};
 use super::{Call, LONGEST_WAIT, Messages, Reply};
 use crate::kv::keys::Span;
 use crate::kv::watch::Watcher;
-use crate::kv::{self, Freshness, Keys, ReadError, Rejection};
+use crate::kv::{self, Keys, ReadError, Rejection};
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -123,22 +123,21 @@ impl Watches {
             Err(reason) => return Ok(Err(reason)),
         };
         let keyspace = &self.call.app.keyspace;
-        let watcher = match keyspace
-            .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), LONGEST_WAIT)
-            .await
-        {
-            Ok(watcher) => watcher,
-            Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
-                self.ready.push_back(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
-                self.ready.push_back(WatchResponse {
-                    canceled: true,
-                    compact_revision: oldest as i64,
-                    ..self.response(id, 0)
-                });
-                return Ok(Ok(()));
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let watcher =
+            match keyspace.watch(keys.clone(), (start > 0).then_some(start), keyspace.own_writes(), LONGEST_WAIT).await
+            {
+                Ok(watcher) => watcher,
+                Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
+                    self.ready.push_back(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
+                    self.ready.push_back(WatchResponse {
+                        canceled: true,
+                        compact_revision: oldest as i64,
+                        ..self.response(id, 0)
+                    });
+                    return Ok(Ok(()));
+                }
+                Err(error) => return Err(error.into()),
+            };
         // A client that gave no start resumes from this revision.
         let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
         self.ready.push_back(WatchResponse { created: true, ..self.response(id, revision) });
