@@ -94,13 +94,17 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
     let mut change = LayoutChange { cluster: outlook.cluster, copies, members, ..layout.change() };
     let mut planned = layout.clone();
     if layout.slots.is_empty() {
-        change.slot_count = if outlook.wanted.is_empty() { 0 } else { FIRST_SLOTS };
+        // A node that is still joining knows no members, and must not create a ring without owners.
+        if outlook.wanted.is_empty() {
+            return None;
+        }
+        change.slot_count = FIRST_SLOTS;
     }
     planned.apply(change.clone());
     let members = planned.candidates().len();
     // Reports name slots by their numbers, which a split changes.
     let is_at_rest = layout.slots.iter().all(|slot| slot.next.is_none());
-    while is_at_rest && change.slot_count > 0 && change.slot_count * copies < members * LEAST_REPLICAS {
+    while is_at_rest && change.slot_count * copies < members * LEAST_REPLICAS {
         change.slot_count *= 2;
     }
     if change.slot_count != planned.slots.len() {
@@ -380,6 +384,11 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn no_ring_is_created_without_members() {
+        assert_eq!(next_change(&Layout::default(), &outlook(&ids(&[]))), None);
     }
 
     #[test]
