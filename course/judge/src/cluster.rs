@@ -198,6 +198,16 @@ impl Cluster {
         serde_json::from_str(&self.send(name, "GET", "/status", "")).unwrap_or_default()
     }
 
+    /// Waits up to two seconds until these nodes have this colour. Returns the colours that they have then.
+    pub fn wait_for_colour(&self, names: &[&str], wanted: &str) -> Vec<String> {
+        let mut colours = Vec::new();
+        within(2.0, || {
+            colours = names.iter().map(|name| self.send(name, "GET", "/kv/colour", "")).collect();
+            colours.iter().all(|colour| colour == wanted)
+        });
+        colours
+    }
+
     /// Waits until these nodes agree that one of them leads.
     pub fn leader(&self, names: &[&'static str]) -> &'static str {
         let mut leader = None;

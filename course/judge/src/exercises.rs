@@ -173,19 +173,17 @@ fn keep_what_was_sent(store: &mut Cluster) -> Verdict {
     store.start(&VOTERS);
     store.leader(&VOTERS);
     store.put("n3", "/kv/colour", "blue");
+    // The leader waits for only one node. At the other one, `green` could overtake `blue`.
+    store.wait_for_colour(&VOTERS, "blue");
     store.pause("n1");
     store.pause("n2");
     let answer = store.put("n3", "/kv/colour", "green");
     expect(answer != "done", "`n3` answered `done` without a majority.", "it cannot promise that the change counts.")?;
     store.resume("n1");
     store.resume("n2");
-    let mut colours = Vec::new();
-    let all_green = within(1.0, || {
-        colours = VOTERS.map(|name| store.send(name, "GET", "/kv/colour", "")).to_vec();
-        colours.iter().all(|colour| colour == "green")
-    });
+    let colours = store.wait_for_colour(&VOTERS, "green");
     expect(
-        all_green,
+        colours == ["green"; 3],
         format!("`n1`, `n2` and `n3` have the colours {}.", colours.join(", ")),
         "`n1` and `n2` got the message late. The leader has sent it, so it should store the change, too.",
     )?;
@@ -277,7 +275,7 @@ fn lose_a_disk(store: &mut Cluster) -> Verdict {
     let others: Vec<_> = VOTERS.into_iter().filter(|name| *name != leader).collect();
     let (late, broken) = (others[0], others[1]);
     store.put(leader, "/kv/colour", "blue");
-    within(2.0, || store.send(late, "GET", "/kv/colour", "") == "blue");
+    store.wait_for_colour(&[late], "blue");
     store.kill(late);
     store.put(leader, "/kv/colour", "green");
     println!("# `{leader}` and `{broken}` are a majority, and have `green`. Now `{broken}` loses its disk.");
@@ -306,7 +304,7 @@ fn notice_a_damaged_disk(store: &mut Cluster) -> Verdict {
     store.start(&VOTERS);
     store.leader(&VOTERS);
     store.put("n1", "/kv/colour", "blue");
-    within(2.0, || store.send("n3", "GET", "/kv/colour", "") == "blue");
+    store.wait_for_colour(&["n3"], "blue");
     VOTERS.iter().for_each(|name| store.kill(name));
     store.damage_disk("n3", "blue", "glue");
     store.spawn("n3");
@@ -422,7 +420,7 @@ fn ask_another_voter(store: &mut Cluster) -> Verdict {
     store.start(&["n1", "n2", "n3", "n4"]);
     store.leader(&VOTERS);
     store.put("n4", "/kv/colour", "blue");
-    within(2.0, || VOTERS.iter().all(|name| store.send(name, "GET", "/kv/colour", "") == "blue"));
+    store.wait_for_colour(&VOTERS, "blue");
     store.kill("n1");
     let colour = store.get("n4", "/kv/colour");
     expect(
