@@ -25,7 +25,7 @@ pub(crate) async fn leases(store: &Store) -> Section {
     // Each key with a TTL has a lease of its own.
     store.write_each(LEASES as u64, |_, key, value, _| {
         let ttl = END.get().unwrap().saturating_duration_since(Instant::now()).as_millis() + 1;
-        Request { method: "PUT", path: format!("/kv/leased/{key}?ttl={ttl}ms"), body: value.to_vec() }
+        Request::Http { method: "PUT", path: format!("/kv/leased/{key}?ttl={ttl}ms"), body: value.to_vec() }
     });
     let events = store.cluster.client().watch("leased/").from(store.cluster.status(store.leader).await.revision + 1);
     let expire = async {

@@ -24,7 +24,7 @@ const ROW: f64 = 18.0;
 /// Space between two cells.
 const GAP: f64 = 12.0;
 /// A palette for colour-blind readers (Okabe and Ito), in the order of [`SYSTEMS`].
-const COLOURS: [&str; 5] = ["#0072b2", "#cc79a7", "#009e73", "#d55e00", "#777777"];
+const COLOURS: [&str; 7] = ["#0072b2", "#56b4e9", "#cc79a7", "#009e73", "#d55e00", "#e69f00", "#777777"];
 
 /// A figure of a measurement.
 type Figure = fn(&Sample) -> f64;

@@ -1,12 +1,10 @@
 //! Performance goals, and whether they are reached.
 
-use std::fmt::Write as _;
-
 use Bound::{AtLeast, AtMost};
 
 use crate::cell::Cell;
 use crate::report;
-use crate::results::{Results, Sample};
+use crate::results::{Results, Sample, Spread};
 
 /// A figure and its name.
 type Figure = (&'static str, fn(&Sample) -> f64);
@@ -21,11 +19,16 @@ enum Bound {
 }
 
 /// The figure of a system, relative to another one if there is one.
-const GOALS: [(Cell, Figure, &str, Option<&str>, Bound); 9] = [
-    (Cell::Write64, RATE, "muster", Some("etcd"), AtLeast(3.0)),
-    (Cell::Write1, P50, "muster", Some("etcd"), AtMost(0.65)),
-    (Cell::Linearizable64, RATE, "muster", Some("etcd"), AtLeast(3.5)),
-    (Cell::Local64, RATE, "muster", Some("bare"), AtLeast(0.8)),
+const GOALS: [(Cell, Figure, &str, Option<&str>, Bound); 14] = [
+    (Cell::Write1Leader, P50, "muster", Some("floor"), AtMost(1.5)),
+    (Cell::Write64, RATE, "muster", Some("floor"), AtLeast(0.5)),
+    (Cell::Write64, RATE, "muster", Some("etcd"), AtLeast(5.0)),
+    (Cell::Write256, RATE, "muster", Some("etcd"), AtLeast(5.0)),
+    (Cell::Write1Leader, P50, "muster", Some("etcd"), AtMost(0.35)),
+    (Cell::Linearizable64, RATE, "muster", Some("etcd"), AtLeast(6.0)),
+    (Cell::Local64, RATE, "muster", Some("bare"), AtLeast(0.95)),
+    (Cell::Write64, PROCESSOR, "grpc", Some("muster"), AtMost(1.3)),
+    (Cell::Local64, PROCESSOR, "grpc", Some("muster"), AtMost(1.3)),
     (Cell::Write1, P50, "ring", Some("muster"), AtMost(1.0)),
     (Cell::Write64, RATE, "ring", Some("muster"), AtLeast(1.0)),
     (Cell::Write64, PROCESSOR, "ring", None, AtMost(80.0)),
@@ -42,19 +45,19 @@ pub(crate) fn table(results: &Results) -> String {
             Some(over) => results.ratio(cell, (system, over), figure),
             None => results.spread(cell, system, figure),
         };
-        let Some(found) = found else { continue };
-        let (wanted, reached) = match bound {
-            AtLeast(least) => (format!("at least {least:.2}"), found.median >= least),
-            AtMost(most) => (format!("at most {most:.2}"), found.median <= most),
-        };
-        let _ = writeln!(
-            text,
-            "| {}: {name} of {system}{} | {wanted} | {} | {} |",
-            cell.title(),
-            over.map(|over| format!(" relative to {over}")).unwrap_or_default(),
-            report::spread(&found, |figure| format!("{figure:.2}")),
-            if reached { "pass" } else { "falls short" }
-        );
+        let over = over.map(|over| format!(" relative to {over}")).unwrap_or_default();
+        text.extend(found.map(|found| row(&format!("{}: {name} of {system}{over}", cell.title()), bound, found)));
     }
+    let idle = results.idle_ratio("muster", "etcd");
+    text.extend(idle.map(|found| row("idle: processor time of muster relative to etcd", AtMost(0.5), found)));
     text
+}
+
+fn row(goal: &str, bound: Bound, found: Spread) -> String {
+    let (wanted, reached) = match bound {
+        AtLeast(least) => (format!("at least {least:.2}"), found.median >= least),
+        AtMost(most) => (format!("at most {most:.2}"), found.median <= most),
+    };
+    let found = report::spread(&found, |figure| format!("{figure:.2}"));
+    format!("| {goal} | {wanted} | {found} | {} |\n", if reached { "pass" } else { "falls short" })
 }

@@ -1,4 +1,5 @@
-//! Compares three Muster nodes, three etcd members and a bare actix handler under the same load, in alternating rounds.
+//! Compares three Muster nodes with three etcd members under the same load, in alternating rounds. A bare actix handler
+//! shows the limit for reads, and the [`floor`] shows that for writes.
 //!
 //! ```text
 //! options ── cells (kinds of load) x systems x rounds ── results ── report (text), chart (SVG)
@@ -16,6 +17,7 @@ mod binaries;
 mod cell;
 mod chart;
 mod etcd;
+mod floor;
 mod goals;
 #[path = "../../../cluster/benches/papers/chart.rs"]
 mod lines;
@@ -25,16 +27,20 @@ mod report;
 mod results;
 mod system;
 
-use std::fs;
-use std::io;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
 
 use clap::Parser;
+use muster_e2e::drive::usage;
 use tokio::runtime::{Builder, Runtime};
 
 use options::Options;
 use results::{Results, Sample};
 use system::System;
+
+/// The servers get 10 s to finish their work in the background, and to release memory.
+const SETTLE: Duration = Duration::from_secs(10);
 
 /// The allocator of `muster-node`, so that the bare handler differs only in the missing store.
 #[global_allocator]
@@ -42,9 +48,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let done = match options.serve_bare {
-        Some(at) => bare::serve(at, options.value_size),
-        None => binaries::prepare(&options).and_then(|ready| match ready {
+    let done = match (options.serve_bare, &options.serve_floor) {
+        (Some(at), _) => bare::serve(at, options.value_size),
+        (_, Some(followers)) => floor::serve(followers, options.value_size),
+        (None, None) => binaries::prepare(&options).and_then(|ready| match ready {
             binaries::Prepared::Here => run(&options),
             binaries::Prepared::Elsewhere(code) => std::process::exit(code),
         }),
@@ -112,6 +119,21 @@ fn measure(systems: &[System], keys: u64, options: &Options, runtime: &Runtime) 
             }
         }
     }
-    report::rest(systems, &mut results)?;
+    rest(systems, options, &mut results)?;
     Ok(results)
+}
+
+/// Records the processor time and the memory of the idle stores. They are measured at the same time.
+fn rest(systems: &[System], options: &Options, results: &mut Results) -> io::Result<()> {
+    let stores = Vec::from_iter(systems.iter().filter(|system| system.is_store()));
+    let used = || stores.iter().map(|store| usage::exact_time(&store.pids())).collect::<io::Result<Vec<_>>>();
+    thread::sleep(SETTLE);
+    for _ in 0..options.rounds {
+        let (began, before) = (Instant::now(), used()?);
+        thread::sleep(options.measured().min(SETTLE));
+        for ((store, before), after) in stores.iter().zip(before).zip(used()?) {
+            results.rest(store.name(), (after - before).div_duration_f64(began.elapsed()), &usage::of(&store.pids())?);
+        }
+    }
+    Ok(())
 }

@@ -8,7 +8,7 @@ use clap::{Parser, ValueEnum};
 
 use crate::cell::Cell;
 
-/// Compare Muster with etcd and a bare actix handler under the same HTTP load.
+/// Compare Muster with etcd, and with the limits of this machine, under the same load.
 #[derive(Debug, Parser)]
 #[command(name = "versus")]
 pub(crate) struct Options {
@@ -48,7 +48,7 @@ pub(crate) struct Options {
     pub(crate) cells: Vec<Cell>,
 
     /// Systems to measure [sustained: muster,etcd]
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Who::Muster, Who::Etcd, Who::Bare])]
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Who::Muster, Who::Grpc, Who::Etcd, Who::Floor, Who::Bare])]
     #[arg(default_value_if("sustained", "true", "muster,etcd"))]
     pub(crate) systems: Vec<Who>,
 
@@ -69,6 +69,10 @@ pub(crate) struct Options {
     #[arg(long, hide = true, value_name = "ADDR")]
     pub(crate) serve_bare: Option<SocketAddr>,
 
+    /// Run as a process of the floor, with these followers (used internally)
+    #[arg(long, hide = true, value_name = "ADDR", num_args = 0..)]
+    pub(crate) serve_floor: Option<Vec<SocketAddr>>,
+
     /// Passed by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
@@ -79,12 +83,16 @@ pub(crate) struct Options {
 pub(crate) enum Who {
     /// Three Muster nodes and their registry.
     Muster,
+    /// The same nodes over gRPC.
+    Grpc,
     /// The ring keyspace of the same nodes.
     Ring,
     /// Three nodes of the release before, from `MUSTER_OLD_BIN_DIR`.
     Before,
-    /// Three etcd members.
+    /// Three etcd members, over gRPC.
     Etcd,
+    /// Three processes that only replicate and sync records.
+    Floor,
     /// An actix handler that returns a constant.
     Bare,
 }
@@ -101,7 +109,7 @@ pub(crate) enum Route {
 impl Options {
     /// Whether nodes of this release are measured.
     pub(crate) fn wants_nodes(&self) -> bool {
-        self.systems.iter().any(|who| matches!(who, Who::Muster | Who::Ring))
+        self.systems.iter().any(|who| matches!(who, Who::Muster | Who::Grpc | Who::Ring))
     }
 
     /// Duration of a measurement.

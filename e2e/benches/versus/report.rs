@@ -5,19 +5,14 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
-
-use muster_e2e::drive::usage;
 
 use crate::cell::Cell;
 use crate::options::{Options, Route};
-use crate::results::{Results, Sample, Spread};
-use crate::system::{MEMBERS, System};
+use crate::results::{Idle, Results, Sample, Spread};
+use crate::system::MEMBERS;
 
 /// The systems, in the order of the tables.
-pub(crate) const SYSTEMS: [&str; 5] = ["muster", "ring", "before", "etcd", "bare"];
-/// Wait 5 s before reading the memory at rest, so that the servers can release caches and buffers.
-const REST: Duration = Duration::from_secs(5);
+pub(crate) const SYSTEMS: [&str; 7] = ["muster", "grpc", "ring", "before", "etcd", "floor", "bare"];
 /// File systems in memory. An fsync costs nothing there, so the results would be meaningless.
 const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 
@@ -94,15 +89,6 @@ pub(crate) fn progress(round: usize, cell: Cell, system: &str, sample: &Sample) 
     );
 }
 
-/// Records the memory of the idle servers.
-pub(crate) fn rest(systems: &[System], results: &mut Results) -> io::Result<()> {
-    thread::sleep(REST);
-    for system in systems {
-        results.rest(system.name(), &usage::of(&system.pids())?);
-    }
-    Ok(())
-}
-
 /// All tables for one number of keys.
 pub(crate) fn tables(results: &Results) -> String {
     let mut text = format!(
@@ -137,7 +123,9 @@ pub(crate) fn tables(results: &Results) -> String {
             );
         }
     }
-    for (system, other) in [("muster", "etcd"), ("muster", "before"), ("ring", "muster")] {
+    for (system, other) in
+        [("muster", "etcd"), ("muster", "floor"), ("muster", "before"), ("grpc", "muster"), ("ring", "muster")]
+    {
         let head = format!(
             "\n| {system} relative to {other}, per round | rate | p50 | p99 | processor time |\n|---|---|---|---|---|\n"
         );
@@ -155,10 +143,13 @@ pub(crate) fn tables(results: &Results) -> String {
             text += &(head + &rows);
         }
     }
-    let _ = writeln!(text, "\nMemory of the idle servers after all rounds:");
-    for (system, servers) in &results.rested {
-        let each: Vec<String> = servers.iter().map(|size| format!("{size:.0}")).collect();
-        let _ = writeln!(text, "- {system}: {} MiB", each.join(", "));
+    text += "\n| idle after all rounds | processor time of a member, in percent of a core | largest server |\n|---|---|---|\n";
+    for (system, rounds) in &results.idle {
+        let figure = |of: fn(&Idle) -> f64| Spread::of(rounds.iter().map(of).collect());
+        if let (Some(busy), Some(memory)) = (figure(|idle| idle.busy * 100.0), figure(|idle| idle.memory)) {
+            let busy = spread(&busy, |busy| format!("{busy:.2}"));
+            let _ = writeln!(text, "| {system} | {busy} | {:.0} MiB |", memory.median);
+        }
     }
     text
 }

@@ -50,8 +50,17 @@ pub(crate) struct Results {
     /// Number of keys.
     pub(crate) keys: u64,
     samples: BTreeMap<(Cell, &'static str), Vec<Sample>>,
-    /// Memory of each idle server after the load, in MiB.
-    pub(crate) rested: Vec<(&'static str, Vec<f64>)>,
+    /// The rounds of each store after the load.
+    pub(crate) idle: BTreeMap<&'static str, Vec<Idle>>,
+}
+
+/// A measurement of an idle store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Idle {
+    /// The share of a processor that a member uses on average.
+    pub(crate) busy: f64,
+    /// Memory of the largest member in MiB.
+    pub(crate) memory: f64,
 }
 
 /// Median, minimum and maximum.
@@ -115,10 +124,17 @@ impl Results {
         self.samples.entry((cell, system)).or_default().push(sample);
     }
 
-    /// Records the memory of idle servers.
+    /// Records idle servers, which together used `busy` processors.
     #[expect(clippy::cast_precision_loss, reason = "sizes below 2^52")]
-    pub(crate) fn rest(&mut self, system: &'static str, servers: &[Usage]) {
-        self.rested.push((system, servers.iter().map(|usage| usage.resident as f64 / MIB).collect()));
+    pub(crate) fn rest(&mut self, system: &'static str, busy: f64, servers: &[Usage]) {
+        let memory = servers.iter().map(|usage| usage.resident).max().unwrap_or(0) as f64 / MIB;
+        self.idle.entry(system).or_default().push(Idle { busy: busy / MEMBERS as f64, memory });
+    }
+
+    /// Ratio of the processor times of two idle stores.
+    pub(crate) fn idle_ratio(&self, system: &str, over: &str) -> Option<Spread> {
+        let pairs = self.idle.get(system)?.iter().zip(self.idle.get(over)?);
+        Spread::of(pairs.map(|(a, b)| a.busy / b.busy).collect())
     }
 
     /// The measured cells, in the order of the tables.

@@ -21,6 +21,9 @@ pub enum Malformed {
     /// The end of the body is unknown.
     #[error("the response has no valid Content-Length")]
     Length,
+    /// A gRPC call ended with an error.
+    #[error("the call ended without a message")]
+    NoMessage,
 }
 
 /// Parses the first response in `bytes`; `None` while it is incomplete.

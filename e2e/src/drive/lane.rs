@@ -1,6 +1,7 @@
 //! A client of the load generator. It sends a request, waits for the response and sends the next request.
 
 use std::io;
+use std::mem;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,12 +15,12 @@ use tokio::net::TcpStream;
 use uuid::Uuid;
 
 use super::answer::{self, Answer};
-use super::requests::Operation;
-use super::{Job, Requests, Tally};
+use super::requests::{Operation, Request, key_of};
+use super::{Job, Requests, Tally, grpc};
 
 /// 10 ms before a lane reconnects, so that it does not flood a server that refuses connections.
 const RECONNECT: Duration = Duration::from_millis(10);
-/// 4 KiB: a response with a value of 1 KiB takes less than 2 KiB, even in base64.
+/// 4 KiB: a response with a value of 1 KiB takes less than 2 KiB.
 const BUFFER: usize = 4096;
 
 /// 300 bytes of a response: an error fits in.
@@ -53,6 +54,10 @@ struct Connection {
     to: SocketAddr,
     stream: TcpStream,
     buffer: Vec<u8>,
+    /// The length of the last response, which is still at the start of the buffer.
+    answered: usize,
+    /// The number of requests so far.
+    sent: u32,
 }
 
 impl Lane {
@@ -96,13 +101,14 @@ impl Lane {
             value.resize(requests.sent(), 0);
             self.random.fill_bytes(&mut value);
             let ticket = (requests.operation == Operation::ClientWrite).then(|| self.session.begin());
-            requests.encode(key, &value, ticket.as_ref().map(|ticket| ticket.id()), &mut bytes);
+            let id = ticket.as_ref().map(|ticket| ticket.id());
+            let request = (requests.build)(requests.operation, &key_of(key), &value, id);
             let sent = Instant::now();
             if sent >= end {
                 break;
             }
             let connection = &mut self.connections[turn];
-            let result = connection.exchange(&bytes).await;
+            let result = connection.exchange(&request, &mut bytes).await;
             let (latency, to) = (sent.elapsed(), connection.to);
             let failure = match &result {
                 Ok(answer) if (200..300).contains(&answer.status) && answer.body >= requests.least_body() => None,
@@ -133,7 +139,7 @@ impl Connection {
     async fn open(to: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(to).await?;
         stream.set_nodelay(true)?;
-        Ok(Self { to, stream, buffer: Vec::with_capacity(BUFFER) })
+        Ok(Self { to, stream, buffer: Vec::with_capacity(BUFFER), answered: 0, sent: 0 })
     }
 
     /// The beginning of the last response's body, for messages.
@@ -142,17 +148,22 @@ impl Connection {
         format!("{} bytes: {}", answer.body, String::from_utf8_lossy(&body))
     }
 
-    async fn exchange(&mut self, request: &[u8]) -> io::Result<Answer> {
-        self.buffer.clear();
-        self.stream.write_all(request).await?;
+    async fn exchange(&mut self, request: &Request, bytes: &mut Vec<u8>) -> io::Result<Answer> {
+        let is_http = matches!(request, Request::Http { .. });
+        let parse = if is_http { answer::parse } else { grpc::parse };
+        self.buffer.drain(..mem::take(&mut self.answered));
+        request.encode(self.sent, bytes);
+        self.sent += 1;
+        self.stream.write_all(bytes).await?;
         loop {
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
             }
-            if let Some(answer) = answer::parse(&self.buffer).map_err(io::Error::other)? {
-                if answer.length != self.buffer.len() {
+            if let Some(answer) = parse(&self.buffer).map_err(io::Error::other)? {
+                if is_http && answer.length != self.buffer.len() {
                     return Err(io::Error::other("the server sent more than one response"));
                 }
+                self.answered = answer.length;
                 return Ok(answer);
             }
         }

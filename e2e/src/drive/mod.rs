@@ -1,5 +1,5 @@
-//! A load generator. It sends HTTP requests as fast as the servers answer, for a fixed time, and reports the
-//! throughput.
+//! A load generator. It sends HTTP requests or gRPC calls as fast as the servers answer, for a fixed time, and reports
+//! the throughput.
 //!
 //! ```text
 //! Job ── threads ── lanes ── connections ──> servers
@@ -13,6 +13,7 @@
 //! number of patient clients, not users who arrive at their own pace.
 
 pub mod answer;
+mod grpc;
 mod lane;
 pub mod requests;
 mod tally;

@@ -2,7 +2,13 @@
 
 use std::io::Write;
 
+use bytes::Bytes;
 use muster_client::api::session::{PARAMETER, WriteId};
+use muster_etcd::Method;
+use muster_etcd::grpc::frame;
+use muster_etcd::messages::{PutRequest, RangeRequest};
+
+use super::grpc;
 
 const PREFIX: &str = "bench/";
 
@@ -37,13 +43,18 @@ pub enum Operation {
 
 /// A request before it is encoded.
 #[derive(Debug, Clone)]
-pub struct Request {
-    /// `GET`, `PUT`, ...
-    pub method: &'static str,
-    /// Path and query.
-    pub path: String,
-    /// Body; ignored for `GET`.
-    pub body: Vec<u8>,
+pub enum Request {
+    /// A request in HTTP/1.1.
+    Http {
+        /// `GET`, `PUT`, ...
+        method: &'static str,
+        /// Path and query.
+        path: String,
+        /// Empty for `GET`.
+        body: Vec<u8>,
+    },
+    /// A call of etcd's API, and its message with the prefix of gRPC.
+    Grpc(Method, Bytes),
 }
 
 /// A request to the log keyspace.
@@ -55,7 +66,7 @@ pub fn of_log(operation: Operation, key: &str, value: &[u8], id: Option<WriteId>
         Operation::Local => ("GET", String::new()),
         Operation::Linearizable => ("GET", "?consistency=linearizable".to_owned()),
     };
-    Request { method, path: format!("/kv/{key}{query}"), body: value.to_vec() }
+    Request::Http { method, path: format!("/kv/{key}{query}"), body: value.to_vec() }
 }
 
 /// A request to the ring keyspace: [`Operation::Local`] asks one owner of the key, [`Operation::Linearizable`] a quorum.
@@ -65,7 +76,22 @@ pub fn of_ring(operation: Operation, key: &str, value: &[u8], _: Option<WriteId>
         Operation::Local => ("GET", "?consistency=one"),
         Operation::Linearizable => ("GET", ""),
     };
-    Request { method, path: format!("/d/{key}{query}"), body: value.to_vec() }
+    Request::Http { method, path: format!("/d/{key}{query}"), body: value.to_vec() }
+}
+
+/// A call of etcd's API.
+pub fn of_etcd(operation: Operation, key: &str, value: &[u8], _: Option<WriteId>) -> Request {
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    match operation {
+        Operation::Write | Operation::ClientWrite => {
+            let put = PutRequest { key, value: Bytes::copy_from_slice(value), ..Default::default() };
+            Request::Grpc(Method::Put, frame(&put))
+        }
+        Operation::Local | Operation::Linearizable => {
+            let range = RangeRequest { key, serializable: operation == Operation::Local, ..Default::default() };
+            Request::Grpc(Method::Range, frame(&range))
+        }
+    }
 }
 
 /// The name of the key with this number.
@@ -88,22 +114,28 @@ impl Requests {
     }
 
     /// Minimum length of the body of a successful response. A read must return the whole value. Otherwise a server that
-    /// quickly reports missing keys would look fast. etcd returns the value as base64, which is longer.
+    /// quickly reports missing keys would look fast.
     pub(super) fn least_body(&self) -> usize {
         self.value - self.sent()
     }
+}
 
-    /// Replaces the content of `into` with the request for the key with this number.
-    pub(super) fn encode(&self, key: u64, value: &[u8], id: Option<WriteId>, into: &mut Vec<u8>) {
-        let Request { method, path, body } = (self.build)(self.operation, &key_of(key), value, id);
+impl Request {
+    /// Replaces the content of `into` with this request. The connection has carried `earlier` requests before it.
+    pub fn encode(&self, earlier: u32, into: &mut Vec<u8>) {
         into.clear();
-        // Writing to a vector does not fail.
-        let _ = write!(into, "{method} {path} HTTP/1.1\r\nHost: localhost\r\n");
-        if method != "GET" {
-            let _ = write!(into, "Content-Length: {}\r\n", body.len());
+        match self {
+            Self::Http { method, path, body } => {
+                // Writing to a vector does not fail.
+                let _ = write!(into, "{method} {path} HTTP/1.1\r\nHost: localhost\r\n");
+                if *method != "GET" {
+                    let _ = write!(into, "Content-Length: {}\r\n", body.len());
+                }
+                into.extend_from_slice(b"\r\n");
+                into.extend_from_slice(body);
+            }
+            Self::Grpc(method, message) => grpc::encode(*method, message, earlier, into),
         }
-        into.extend_from_slice(b"\r\n");
-        into.extend_from_slice(&body);
     }
 }
 
@@ -115,15 +147,14 @@ mod tests {
     fn requests_are_encoded_whole() {
         let mut bytes = b"the request before".to_vec();
         let writes = Requests { operation: Operation::Write, keys: 10, value: 2, build: of_log };
-        writes.encode(7, b"12", None, &mut bytes);
+        of_log(Operation::Write, &key_of(7), b"12", None).encode(0, &mut bytes);
         assert_eq!(bytes, b"PUT /kv/bench/0000007 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n12");
         assert_eq!((writes.sent(), writes.least_body()), (2, 0));
         let reads = Requests { operation: Operation::Local, ..writes };
-        reads.encode(7, b"", None, &mut bytes);
+        of_log(Operation::Local, &key_of(7), b"", None).encode(0, &mut bytes);
         assert_eq!(bytes, b"GET /kv/bench/0000007 HTTP/1.1\r\nHost: localhost\r\n\r\n");
         assert_eq!((reads.sent(), reads.least_body()), (0, 2));
-        let ring = Requests { build: of_ring, ..reads };
-        ring.encode(7, b"", None, &mut bytes);
+        of_ring(Operation::Local, &key_of(7), b"", None).encode(0, &mut bytes);
         assert!(bytes.starts_with(b"GET /d/bench/0000007?consistency=one HTTP/1.1\r\n"));
     }
 }

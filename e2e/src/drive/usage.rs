@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 use rustix::fs::{major, minor};
 
 /// `/proc` counts processor time in hundredths of a second on every Linux system (`USER_HZ`).
@@ -44,6 +46,15 @@ impl Usage {
 /// When a process has ended.
 pub fn of(pids: &[u32]) -> io::Result<Vec<Usage>> {
     pids.iter().map(|pid| read(&pid.to_string())).collect()
+}
+
+/// The processor time of these processes together. It is exact, so it also measures an idle server.
+///
+/// # Errors
+/// When a process has ended.
+pub fn exact_time(pids: &[u32]) -> io::Result<Duration> {
+    let time = |pid: &u32| Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?));
+    pids.iter().map(time).sum()
 }
 
 /// Usage of this process.
