@@ -1,0 +1,234 @@
+//! Writes. Each goes to the leader, and is retried where that is safe.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use muster_client::api::session::WriteId;
+use muster_ring::LayoutChange;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Keyspace, STOPPING};
+use crate::kv::memory::REMEMBERED_MS;
+use crate::kv::users::UserChange;
+use crate::kv::{
+    ClusterOperation, Command, Idempotency, Operation, Outcome, Ran, ReadError, Step, StepResult, Txn, TxnResult,
+    Write, WriteError, Written, session,
+};
+use crate::raft::Refusal;
+use crate::storage::state::{Progress, Reader};
+
+/// 9 min. The cluster forgets a session after ten, and an admitted write may wait for a minute before it is applied.
+const LONGEST_IDLE: Duration = Duration::from_millis(REMEMBERED_MS - 60_000);
+/// 65,536 sessions take about 40 MB on each node. Clients beyond that send idempotency keys, which are kept on disk.
+const MAX_SESSIONS: usize = 1 << 16;
+
+impl Keyspace {
+    /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
+    pub async fn write(
+        &self,
+        operation: Operation,
+        idempotency: Option<Idempotency>,
+        timeout: Duration,
+    ) -> Result<Written, WriteError> {
+        match self.change(operation, idempotency, Instant::now() + timeout).await? {
+            Outcome::Put { revision, created } => Ok(Written { revision, existed: u64::from(!created) }),
+            Outcome::Deleted { revision, existed } => Ok(Written { revision, existed: u64::from(existed) }),
+            Outcome::PrefixDeleted { revision, deleted } => Ok(Written { revision, existed: deleted }),
+            // The outcome of another kind of write, which had the same number in its session.
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// Runs a [checked](Txn::check) transaction, waiting like [`Self::write`]. Its reads are always linearizable.
+    pub async fn txn(
+        &self,
+        txn: Arc<Txn>,
+        idempotency: Option<Idempotency>,
+        timeout: Duration,
+    ) -> Result<TxnResult, WriteError> {
+        let deadline = Instant::now() + timeout;
+        if txn.only_reads() {
+            self.linearize(deadline).await?;
+            return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
+        }
+        let ran = self.apply_txn(txn.clone(), idempotency, deadline).await?;
+        if !txn.steps(&ran.path).iter().any(|step| matches!(step, Step::Read(_))) {
+            let results = ran.existed.into_iter().map(StepResult::Existed).collect();
+            return Ok(TxnResult { revision: ran.revision, path: ran.path, results });
+        }
+        self.read_results(ran.revision, deadline, move |reader| reader.results(&txn, ran)).await
+    }
+
+    /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.
+    pub async fn apply_txn(
+        &self,
+        txn: Arc<Txn>,
+        idempotency: Option<Idempotency>,
+        deadline: Instant,
+    ) -> Result<Ran, WriteError> {
+        match self.change(Operation::Txn(txn), idempotency, deadline).await? {
+            Outcome::Txn { revision, path, existed } => Ok(Ran { revision, path, existed }),
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// The second half: it reads the results once this node has the transaction's revision.
+    pub async fn read_results<T: Send + 'static>(
+        &self,
+        revision: u64,
+        deadline: Instant,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        let results = async {
+            self.wait_revision(revision, deadline).await?;
+            self.disk.run(deadline, |state| read(&state.reader()?)).await
+        };
+        results.await.map_err(|error| WriteError::NoResults(revision, error))
+    }
+
+    /// Drops the history before a revision, waiting like [`Self::write`].
+    pub async fn compact(&self, revision: u64, timeout: Duration) -> Result<(), WriteError> {
+        let deadline = Instant::now() + timeout;
+        let compacted = self.change(Operation::Compact(revision), None, deadline).await;
+        if compacted.is_ok() {
+            // A follower applies it a little later than the leader, and the client's next read must see it.
+            let mut progress = self.progress.clone();
+            let is_applied = |now: &Progress| now.history.is_some_and(|history| history.floor >= revision);
+            let _: Result<_, _> = timeout_at(deadline, progress.wait_for(is_applied)).await;
+        }
+        compacted.map(drop)
+    }
+
+    /// Sets a value of the replicated configuration, waiting like [`Self::write`].
+    pub async fn configure(&self, name: &str, value: &str, timeout: Duration) -> Result<(), WriteError> {
+        let configure = ClusterOperation::Configure { name: name.to_owned(), value: value.to_owned() };
+        self.submit(configure.into(), Instant::now() + timeout).await.map(|_| ())
+    }
+
+    /// Makes all of these changes or none, waiting like [`Self::write`].
+    pub async fn change_users(&self, changes: Vec<UserChange>, timeout: Duration) -> Result<(), WriteError> {
+        let (deadline, old) = (Instant::now() + timeout, self.view.without_users());
+        // Once there are users, all replicas know them.
+        if !old.is_empty() && self.users().borrow().changes == 0 {
+            let old = old.join(", ");
+            return Err(WriteError::NotReady(format!(
+                "users need release 3.2 on all nodes; upgrade, start or remove {old}"
+            )));
+        }
+        if let Outcome::Rejected(rejection) =
+            self.submit(ClusterOperation::ChangeUsers(changes).into(), deadline).await?
+        {
+            return Err(WriteError::Rejected(rejection));
+        }
+        // The client's next request to this node must see the change.
+        let _: Result<_, _> = self.linearize(deadline).await;
+        Ok(())
+    }
+
+    /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
+    pub async fn skip_to(&self, revision: u64, timeout: Duration) -> Result<u64, WriteError> {
+        let deadline = Instant::now() + timeout;
+        self.wait_for_history(deadline).await?;
+        self.linearize(deadline).await?;
+        if let count @ 1.. = revision.saturating_sub(self.revision()) {
+            self.submit(ClusterOperation::SkipRevisions { count }.into(), deadline).await?;
+        }
+        Ok(revision.max(self.revision()))
+    }
+
+    /// Changes the layout of the ring, waiting like [`Self::write`]. Another change may have come first, and then this one
+    /// has no effect.
+    pub(crate) async fn change_layout(&self, change: LayoutChange, timeout: Duration) -> Result<(), WriteError> {
+        self.submit(ClusterOperation::ChangeLayout { change }.into(), Instant::now() + timeout).await.map(|_| ())
+    }
+
+    /// Has a user's write applied. Outcomes that changed nothing become errors.
+    pub(super) async fn change(
+        &self,
+        operation: Operation,
+        idempotency: Option<Idempotency>,
+        deadline: Instant,
+    ) -> Result<Outcome, WriteError> {
+        if operation.needs_history() {
+            self.wait_for_history(deadline).await?;
+        }
+        match self.submit(Write { command: Command::Kv(operation), idempotency }, deadline).await? {
+            Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
+            Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
+            Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
+            outcome @ (Outcome::Put { revision, .. }
+            | Outcome::Deleted { revision, .. }
+            | Outcome::PrefixDeleted { revision, .. }
+            | Outcome::Txn { revision, .. }) => {
+                self.answered.fetch_max(revision, Ordering::Relaxed);
+                Ok(outcome)
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Has the leader apply a write, and retries where that is safe.
+    ///
+    /// A write without a session or a key gets a number in this node's own session. If the leader changes meanwhile,
+    /// this node can send the write to the next one, and a plain HTTP client still gets a clear answer.
+    async fn submit(&self, mut write: Write, deadline: Instant) -> Result<Outcome, WriteError> {
+        if let Some(id) = write.idempotency.as_ref().and_then(session::from_idempotency) {
+            self.check_session(id, deadline).await?;
+        }
+        let mut leadership = self.view.leadership();
+        let mut uncertain = false;
+        // Once the ticket is dropped, replicas may refuse to apply the write.
+        let ticket = write.idempotency.is_none().then(|| self.session.begin());
+        write.idempotency = write.idempotency.or_else(|| Some(session::to_idempotency(ticket.as_ref()?.id())));
+        loop {
+            // Checked before the write is proposed, because its outcome is known only until then.
+            if Instant::now() >= deadline {
+                return Err(match uncertain {
+                    true => WriteError::Unknown,
+                    false => WriteError::NoLeader(self.view.why_unanswered()),
+                });
+            }
+            let leader = leadership.borrow_and_update().leader;
+            let refusal = match self.proposer.propose(vec![write.clone()], deadline).await {
+                Ok(mut outcomes) => return outcomes.pop().ok_or(WriteError::Unknown),
+                Err(refusal) => refusal,
+            };
+            match refusal {
+                // Without a leader, the queue is full because writes wait for one.
+                Refusal::Overloaded if !uncertain && self.view.leader().is_some() => {
+                    return Err(WriteError::Overloaded);
+                }
+                Refusal::DiskFull if !uncertain => {
+                    return Err(WriteError::DiskFull(self.view.why_disk_full()));
+                }
+                Refusal::Unknown => uncertain = true,
+                Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull => {}
+            }
+            if !self.may_retry(&mut leadership, leader, deadline).await {
+                return Err(match uncertain {
+                    true => WriteError::Unknown,
+                    false => WriteError::NotReady(STOPPING.to_owned()),
+                });
+            }
+        }
+    }
+
+    /// Refuses a write if the cluster may have forgotten its session: it could not tell a retry from a new write.
+    async fn check_session(&self, id: WriteId, deadline: Instant) -> Result<(), WriteError> {
+        let is_known = || match self.state.session_idle(id.session) {
+            Some(idle) => idle < LONGEST_IDLE,
+            // Only a session's first writes may open it.
+            None => id.settled_below == 1 && self.state.sessions() < MAX_SESSIONS,
+        };
+        if is_known() {
+            return Ok(());
+        }
+        // This node may not have applied the session's other writes yet.
+        self.linearize(deadline).await.map_err(|error| match error {
+            ReadError::Overloaded => WriteError::Overloaded,
+            error => WriteError::NoLeader(error.to_string()),
+        })?;
+        if is_known() { Ok(()) } else { Err(WriteError::UnknownSession) }
+    }
+}
