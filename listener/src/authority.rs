@@ -64,6 +64,11 @@ fn ends_with_path(frame: &[u8]) -> bool {
 }
 
 #[cfg(test)]
+#[allow(dead_code, reason = "only the cluster's fuzz targets keep inputs in files")]
+#[path = "../../cluster/tests/fuzzing/runner.rs"]
+mod fuzzing;
+
+#[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
 
@@ -73,27 +78,68 @@ mod tests {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
     }
 
-    #[tokio::test]
-    async fn calls_with_an_invalid_authority_arrive_unchanged() {
-        let first = b"\x83\x86\x45\x02/A\x41\x0e#initially=[a]";
-        let sent = [
-            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+    const FIRST: &[u8] = b"\x83\x86\x45\x02/A\x41\x0e#initially=[a]";
+
+    /// Three calls of Go's client.
+    fn calls() -> Vec<u8> {
+        [
             frame(4, 0, 0, b""),
-            frame(HEADERS, 4, 1, first),
+            frame(HEADERS, 4, 1, FIRST),
             // A body that looks like headers.
-            frame(0, 1, 1, first),
+            frame(0, 1, 1, FIRST),
             // Both fields come from the table, and then only the path does.
             frame(HEADERS, 5, 3, b"\x83\x86\xbf\xbe"),
             frame(HEADERS, 5, 5, b"\x83\x86\xbf\x41\x01#"),
         ]
-        .concat();
+        .concat()
+    }
+
+    /// The same rule for whole frames.
+    fn renamed_slowly(bytes: &[u8]) -> Vec<u8> {
+        let (mut bytes, mut start) = (bytes.to_vec(), 0);
+        while let Some(&[high, middle, low, kind, flags]) = bytes.get(start..start + 5) {
+            let end = start + 9 + u32::from_be_bytes([0, high, middle, low]) as usize;
+            if kind == HEADERS && flags & MOVED == 0 {
+                for at in start..end.min(bytes.len()) {
+                    if bytes[at] == AUTHORITY && ends_with_path(&bytes[start..at]) {
+                        bytes[at] = HOST;
+                    }
+                }
+            }
+            start = end;
+        }
+        bytes
+    }
+
+    /// `MUSTER_FUZZ=10000000 cargo test --release -p muster-listener --lib fuzz` runs it for longer.
+    #[test]
+    fn fuzzed_frames_are_renamed_alike_in_any_pieces() {
+        let target = |sent: &[u8]| {
+            let expected = renamed_slowly(sent);
+            for piece in [1, 10, usize::MAX] {
+                let (mut bytes, mut renamer) = (sent.to_vec(), Renamer::after(0));
+                for piece in bytes.chunks_mut(piece) {
+                    renamer.rename(piece);
+                    assert!(renamer.frame.len() <= 9 + REACH);
+                }
+                assert_eq!(bytes, expected);
+            }
+        };
+        let longest_path = [b"\x83\x87\x44\x7e", &[b'/'; 126][..], b"\x41\x01#", &[0x41; 20]].concat();
+        let samples = vec![calls(), [frame(HEADERS, 4, 1, &longest_path), calls()].concat()];
+        fuzzing::run_all(&[("frames", target)], |_| samples.clone(), |_| 10_000);
+    }
+
+    #[tokio::test]
+    async fn calls_with_an_invalid_authority_arrive_unchanged() {
+        let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), calls()].concat();
         for piece in [1, 7, sent.len()] {
             let (mut bytes, mut renamer) = (sent.clone(), Renamer::after(24));
             bytes.chunks_mut(piece).for_each(|piece| renamer.rename(piece));
             let (mut client, server) = tokio::io::duplex(1024);
             client.write_all(&bytes).await.unwrap();
             let mut connection = h2::server::handshake(server).await.unwrap();
-            for body in [&first[..], b"", b""] {
+            for body in [FIRST, b"", b""] {
                 let accepted = tokio::time::timeout(std::time::Duration::from_secs(10), connection.accept());
                 let (mut request, _respond) = accepted.await.unwrap().unwrap().unwrap();
                 assert_eq!(request.uri().path(), "/A");
