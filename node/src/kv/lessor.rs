@@ -100,6 +100,11 @@ impl Lessor {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
+    /// The earliest deadline.
+    pub fn first_deadline(&self) -> Option<Instant> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+
     /// The leases, the earliest deadline first.
     pub fn ids(&self) -> Vec<LeaseId> {
         self.by_deadline.iter().map(|(_, id)| *id).collect()

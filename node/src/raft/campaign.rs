@@ -31,8 +31,7 @@ use crate::peers::rpc::RpcError;
 
 /// Messages of peers that wait for the core. Further ones are dropped, as the network might do.
 pub(super) const MAILBOX: usize = 256;
-/// How often the core is told when the leader was last heard: well below a heartbeat, so that it adds little to the
-/// time without a leader.
+/// While there is no leader, how often the driver checks whether a new one was heard.
 const LISTEN: Duration = Duration::from_millis(20);
 /// How often peers are pinged while there is a leader.
 const PING_CALM: Duration = Duration::from_secs(1);
@@ -65,7 +64,8 @@ enum Finding {
 /// Runs until the node stops.
 pub(super) async fn run(mut election: Election, mut context: Context) {
     let view = context.view.clone();
-    let (mut leadership, mut roster) = (view.leadership(), view.roster.clone());
+    let (mut leadership, mut roster, mut membership) =
+        (view.leadership(), view.roster.clone(), view.raft.server_metrics());
     if view.eligibility.clone().wait_for(|now| now.may_campaign).await.is_err() {
         return;
     }
@@ -75,13 +75,12 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
     let mut tally = Tally::default();
     // Leaders that are being examined, so that their second connection does not start a second examination.
     let mut examined = BTreeSet::new();
-    let mut listen = tokio::time::interval(LISTEN);
-    listen.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut known = Known::default();
     let mut campaign = None;
     known.refresh(&context, &mut election, clock());
     election.handle(clock(), Input::Start);
     loop {
+        known.refresh(&context, &mut election, clock());
         while let Some(output) = election.poll() {
             if output == Output::Campaign {
                 tally.begin(Instant::now(), &known.out_of_reach);
@@ -95,6 +94,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
             }
             std::mem::replace(activity, now) != now
         });
+        let next_look = known.ping(&context, election.activity(), &findings);
         let due = election.next_deadline().map(|at| started + at.since_origin());
         tokio::select! {
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
@@ -128,14 +128,9 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
                 }
                 None => return,
             },
-            changed = leadership.changed() => {
-                if changed.is_err() { return }
-                known.refresh(&context, &mut election, clock());
-            }
-            changed = roster.changed() => {
-                if changed.is_err() { return }
-                known.refresh(&context, &mut election, clock());
-            }
+            changed = leadership.changed() => if changed.is_err() { return },
+            changed = membership.changed() => if changed.is_err() { return },
+            changed = roster.changed() => if changed.is_err() { return },
             peer = view.contact.broken() => {
                 log::debug!("a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && examined.insert(peer) {
@@ -150,10 +145,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
                     election.handle(clock(), Input::CampaignFailed);
                 }
             }
-            _ = listen.tick() => {
-                known.refresh(&context, &mut election, clock());
-                known.ping(&context, election.activity(), &findings);
-            }
+            () = sleep_until(next_look) => {}
         }
     }
 }
@@ -165,6 +157,8 @@ struct Known {
     /// How many votes win an election.
     majority: usize,
     leadership: Option<(Option<Uuid>, u64)>,
+    /// When the core was told of it.
+    leadership_since: Mono,
     suspected: BTreeMap<Uuid, u64>,
     heard: Option<Instant>,
     pinged: Option<Instant>,
@@ -203,7 +197,7 @@ impl Known {
         let me = view.me();
         if self.leadership != Some((leader, term)) {
             let led = matches!(self.leadership, Some((Some(before), _)) if before == me);
-            self.leadership = Some((leader, term));
+            (self.leadership, self.leadership_since) = (Some((leader, term)), now);
             self.suspected.clear();
             match leader {
                 Some(leader) if leader == me => election.handle(now, Input::Won { term }),
@@ -212,10 +206,12 @@ impl Known {
             }
         }
         let Some(leader) = leader.filter(|leader| *leader != me) else { return };
-        let heard = view.contact.heard_at();
-        if heard > self.heard {
-            self.heard = heard;
-            election.handle(now, Input::LeaderHeard { leader, term });
+        // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
+        if let Some(heard) = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard) {
+            self.heard = Some(heard);
+            let at = Mono::new(now.since_origin().saturating_sub(heard.elapsed()));
+            // An earlier heartbeat may have come from another leader.
+            election.handle(at.max(self.leadership_since), Input::LeaderHeard { leader, term });
         }
         if let Some(entry) = view.roster().members.get(&leader)
             && entry.state != MemberState::Alive
@@ -225,7 +221,8 @@ impl Known {
         }
     }
 
-    fn ping(&mut self, context: &Context, activity: Activity, findings: &mpsc::Sender<Finding>) {
+    /// Pings the other voters if that is due. Returns when the driver must look again.
+    fn ping(&mut self, context: &Context, activity: Activity, findings: &mpsc::Sender<Finding>) -> Instant {
         // Without a leader, the core waits until it can reach a majority, so pings are more frequent.
         let settled = matches!(activity, Activity::Following | Activity::Leading | Activity::Idle);
         let view = &context.view;
@@ -233,10 +230,12 @@ impl Known {
         let heard = activity == Activity::Leading || view.contact.age().is_some_and(|age| age < PING_CALM);
         let calm = settled && led && heard;
         let every = if calm { PING_CALM } else { context.config.heartbeat * 3 / 2 };
-        if self.pinged.is_some_and(|at| at.elapsed() < every) {
-            return;
+        let now = Instant::now();
+        let next_look = |pinged| if calm { pinged + PING_CALM } else { now + LISTEN };
+        if let Some(pinged) = self.pinged.filter(|pinged| now - *pinged < every) {
+            return next_look(pinged);
         }
-        self.pinged = Some(Instant::now());
+        self.pinged = Some(now);
         // A peer that answers more slowly could not take part in a vote either.
         let patience = context.config.lease;
         for peer in self.electorate.iter().copied().filter(|peer| *peer != view.me()) {
@@ -249,6 +248,7 @@ impl Known {
                 let _: Result<_, _> = findings.send(Finding::Reach(peer, reached)).await;
             });
         }
+        next_look(now)
     }
 }
 

@@ -1,12 +1,13 @@
-//! The options of replication, and the configuration of openraft that follows from them.
+//! The options of replication, the configuration of openraft that follows from them, and the timer for its heartbeats.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 use uuid::Uuid;
 
-use super::{Compaction, StartError};
+use super::{ClusterView, Compaction, StartError};
 
 /// Options of replication.
 #[derive(Debug, Clone)]
@@ -53,6 +54,8 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
         election_timeout_min: ms(options.election_timeout).saturating_sub(1),
         election_timeout_max: ms(options.election_timeout),
         enable_elect: false,
+        // Its ticks would wake every node five times for each heartbeat, and only send the heartbeats.
+        enable_tick: false,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again, because its disk may be an old copy.
         enable_leader_restore: Some(false),
@@ -71,4 +74,14 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
         ..Config::default()
     };
     config.validate().map_err(|error| StartError::Timing(error.to_string()))
+}
+
+/// Has the engine send heartbeats while this node leads. Runs until the engine stops.
+pub(super) async fn send_heartbeats(view: Arc<ClusterView>, interval: Duration) {
+    let mut leadership = view.leadership();
+    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok()
+        && view.raft.trigger().heartbeat().await.is_ok()
+    {
+        tokio::time::sleep(interval).await;
+    }
 }

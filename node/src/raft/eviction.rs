@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::transfer::Transfer;
 use crate::storage::DiskSpace;
 
-/// How often the disk is checked: a small part of the time after which it counts as hanging.
+/// While a node is unfit to lead, how often it checks whether it leads.
 const LOOK: Duration = Duration::from_millis(100);
 /// The pause between two tries. Where every disk is bad, each node evicts itself in turn, and each transfer stops
 /// writes for milliseconds.
@@ -19,8 +19,13 @@ pub(super) async fn run(transfer: Transfer) {
     let view = &transfer.view;
     let mut tried: Option<Instant> = None;
     let mut hung = false;
+    let (mut space, mut configuration, mut pause) = (view.disk.clone(), view.configuration(), LOOK);
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::select! {
+            () = tokio::time::sleep(std::mem::replace(&mut pause, LOOK)) => {}
+            Ok(()) = space.changed() => {}
+            Ok(()) = configuration.changed() => {}
+        }
         let disk = *view.disk.borrow();
         let stalled = disk.stalled();
         if hung != stalled.is_some() {
@@ -36,7 +41,10 @@ pub(super) async fn run(transfer: Transfer) {
             (Some(_), _) => "its disk does not answer",
             (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
             (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
-            (None, DiskSpace::Ok) => continue,
+            (None, DiskSpace::Ok) => {
+                pause = disk.until_stalled();
+                continue;
+            }
         };
         if tried.is_some_and(|at| at.elapsed() < PAUSE) || !view.leads() {
             continue;

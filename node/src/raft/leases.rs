@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_client::api::lease::MIN_TTL;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,7 +20,7 @@ use super::wire::{Answer, Call, Calls, Refusal};
 use crate::kv::{ClusterOperation, LeaseId, Outcome};
 use crate::storage::state::{Progress, State};
 
-/// How often the leader looks for leases that are due. A lease ends up to this much late.
+/// The shortest pause between two expiries, so that leases share an entry. A lease ends up to this much late.
 const LOOK: Duration = Duration::from_millis(100);
 /// Leases that one entry ends. Other writes wait while it is applied: with 500, their 99th percentile exceeded 100 ms.
 const AT_ONCE: usize = 200;
@@ -103,7 +104,8 @@ impl Leases {
         let (mut leadership, progress, mut stamped) = (self.view.leadership(), self.state.progress(), Instant::now());
         while leadership.wait_for(|now| now.leader == Some(self.view.me())).await.is_ok() {
             let (applied, now) = (*progress.borrow(), Instant::now());
-            let due = self.lead(applied).and_then(|(term, seen)| {
+            let leads = self.lead(applied);
+            let due = leads.and_then(|(term, seen)| {
                 let lessor = self.state.lessor();
                 let leases = Vec::from_iter(lessor.due(now).take(AT_ONCE));
                 (!leases.is_empty() || (lessor.count() > 0 && now - stamped >= STAMP)).then_some((term, seen, leases))
@@ -116,7 +118,13 @@ impl Leases {
                     self.proposer.propose_here(vec![expire.into()], Instant::now() + ATTEMPT).await.is_ok() && is_full;
             }
             if !has_more {
-                sleep(LOOK).await;
+                // A lease that is granted meanwhile does not end sooner than `MIN_TTL`.
+                let first = self.state.lessor().first_deadline().map_or(MIN_TTL, |first| first - Instant::now());
+                let pause = if leads.is_some() { first.clamp(LOOK, MIN_TTL) } else { LOOK };
+                tokio::select! {
+                    () = sleep(pause) => {}
+                    Ok(()) = leadership.changed() => {}
+                }
             }
         }
     }

@@ -137,7 +137,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether entries wait for space on the disk before they are applied.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 6],
+    tasks: [AbortOnDropHandle<()>; 8],
 }
 
 impl std::fmt::Debug for Replication {
@@ -220,7 +220,7 @@ impl Replication {
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
-        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), progress);
+        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone());
         let leases = Leases {
             view: view.clone(),
             calls: calls.clone(),
@@ -250,6 +250,8 @@ impl Replication {
         };
         let tasks = [
             tokio::spawn(campaign::run(election, campaigning)),
+            tokio::spawn(engine::send_heartbeats(view.clone(), heartbeat)),
+            tokio::spawn(reads.clone().refresh(progress)),
             tokio::spawn(compaction::run(raft, storage.clone(), snapshots.clone(), begin, options.compaction)),
             tokio::spawn(membership::controller::run(view.clone(), calls.clone())),
             tokio::spawn(eviction::run(transfer.clone())),

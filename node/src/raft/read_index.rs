@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use super::majority::Majority;
@@ -49,18 +50,14 @@ struct Proof {
     fresh_at: AtomicU64,
     /// A reader has asked since the last renewal.
     wanted: AtomicBool,
+    /// The first such reader wakes the renewal. The others only read the flag, so they do not contend.
+    renew: Notify,
 }
 
 impl ReadIndex {
-    pub(super) fn start(
-        view: Arc<ClusterView>,
-        peers: Peers,
-        calls: Calls,
-        progress: watch::Receiver<Progress>,
-    ) -> Self {
+    pub(super) fn start(view: Arc<ClusterView>, peers: Peers, calls: Calls) -> Self {
         let ((point, points), (here, asked_here)) = (question(), question());
         let this = Self { point, here: here.clone(), proof: Arc::default() };
-        tokio::spawn(refresh(this.clone(), progress));
         tokio::spawn(confirm(Majority::new(NodeId(view.me()), view.raft.clone(), peers), asked_here));
         tokio::spawn(find(view, calls, here, points));
         this
@@ -85,8 +82,8 @@ impl ReadIndex {
     /// The moment up to which all acknowledged writes have been applied here; `None` without a proof. Also has the
     /// proof renewed for a while. Ask before you read the data, because a later proof says nothing about what was read.
     pub(crate) fn fresh_at(&self) -> Option<Uptime> {
-        if !self.proof.wanted.load(Ordering::Relaxed) {
-            self.proof.wanted.store(true, Ordering::Relaxed);
+        if !self.proof.wanted.load(Ordering::Relaxed) && !self.proof.wanted.swap(true, Ordering::Relaxed) {
+            self.proof.renew.notify_one();
         }
         self.last_proof()
     }
@@ -111,12 +108,34 @@ impl ReadIndex {
     pub(crate) fn staleness(&self) -> Option<Duration> {
         self.fresh_at().map(Uptime::elapsed)
     }
+
+    /// Proves once that this node has caught up, and renews the proof while readers ask for it. Runs until it is dropped.
+    pub(super) async fn refresh(self, mut progress: watch::Receiver<Progress>) {
+        loop {
+            let first = !self.has_caught_up();
+            if !first {
+                self.proof.renew.notified().await;
+                self.proof.wanted.store(false, Ordering::Relaxed);
+            }
+            let next = Instant::now() + REFRESH;
+            if let Ok(point) = self.confirm().await {
+                let reached = |now: &Progress| now.applied.is_some_and(|applied| applied.index >= point.index);
+                // The first time, wait without a limit. A new index would lie further ahead each time, and a slow node
+                // would never reach it.
+                let patience = if first { Duration::MAX } else { ROUND };
+                if matches!(timeout(patience, progress.wait_for(reached)).await, Ok(Ok(_))) {
+                    self.applied(point);
+                }
+            }
+            sleep_until(next).await;
+        }
+    }
 }
 
 /// Has a majority confirm that this node leads.
 async fn confirm(mut majority: Majority, mut rounds: Rounds<u64>) {
     while let Some(round) = rounds.next().await {
-        round.end(&tokio::time::timeout(ROUND, majority.confirm()).await.unwrap_or(Err(Refusal::NoMajority)));
+        round.end(&timeout(ROUND, majority.confirm()).await.unwrap_or(Err(Refusal::NoMajority)));
     }
 }
 
@@ -124,7 +143,7 @@ async fn confirm(mut majority: Majority, mut rounds: Rounds<u64>) {
 async fn find(view: Arc<ClusterView>, calls: Calls, here: Question<u64>, mut rounds: Rounds<Point>) {
     while let Some(round) = rounds.next().await {
         let asked = Uptime::now();
-        let index = tokio::time::timeout(ROUND, ask(&view, &calls, &here)).await.unwrap_or(Err(Refusal::NoMajority));
+        let index = timeout(ROUND, ask(&view, &calls, &here)).await.unwrap_or(Err(Refusal::NoMajority));
         round.end(&index.map(|index| Point { index, asked }));
     }
 }
@@ -157,28 +176,4 @@ pub(super) async fn call_leader(
         RpcError::Unsent(_) | RpcError::Lost(_) => Refusal::NotLeader(None),
         RpcError::Overloaded => Refusal::Overloaded,
     })
-}
-
-/// Proves once that this node has caught up, and renews the proof while readers ask for it.
-async fn refresh(reads: ReadIndex, mut progress: watch::Receiver<Progress>) {
-    let mut ticks = tokio::time::interval(REFRESH);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        if progress.has_changed().is_err() {
-            return;
-        }
-        let first = !reads.has_caught_up();
-        if !reads.proof.wanted.swap(false, Ordering::Relaxed) && !first {
-            continue;
-        }
-        let Ok(point) = reads.confirm().await else { continue };
-        let reached = |progress: &Progress| progress.applied.is_some_and(|applied| applied.index >= point.index);
-        // The first time, wait without a limit. A new index would lie further ahead each time, and a slow node would
-        // never reach it.
-        let patience = if first { Duration::MAX } else { ROUND };
-        if matches!(tokio::time::timeout(patience, progress.wait_for(reached)).await, Ok(Ok(_))) {
-            reads.applied(point);
-        }
-    }
 }

@@ -134,6 +134,8 @@ impl Ring {
 
     /// Waits until this node can no longer store records. Returns why, and whether the reason is a full disk.
     pub(crate) async fn failed(&self) -> (StateError, bool) {
+        // Until the ring is first used, there is nothing to check.
+        let _: Result<_, _> = self.layout.clone().wait_for(|layout| layout.version > 0).await;
         loop {
             sleep(LOOK).await;
             let failure = self.store.read().as_ref().and_then(|store| store.failure());

@@ -15,6 +15,7 @@
 //! - The node itself stops at `Low`. Only other programs, or what another leader sends, bring a disk to `Critical`.
 //! - Every level clears by itself.
 //! - No subscriber touches the disk, so none hangs with it.
+//! - Subscribers always see the latest state, but only a new level wakes them.
 
 use std::time::{Duration, Instant};
 
@@ -58,6 +59,11 @@ impl DiskState {
     /// How long the disk has not answered, if it hangs.
     pub fn stalled(&self) -> Option<Duration> {
         self.stalled_at(Instant::now())
+    }
+
+    /// The least time until the disk can count as hanging.
+    pub(crate) fn until_stalled(&self) -> Duration {
+        self.writing_since.map_or(STALLED, |since| STALLED.saturating_sub(since.elapsed()))
     }
 
     fn stalled_at(&self, now: Instant) -> Option<Duration> {
@@ -128,19 +134,20 @@ impl DiskMonitor {
             writing_since: measured.writing_since,
         };
         // Published under the lock, so that an older state never replaces a newer one.
-        let before = self.state.send_replace(state);
+        if !self.state.send_if_modified(|published| std::mem::replace(published, state).space != state.space) {
+            return;
+        }
         drop(measured);
         let (free, needed) = (state.free_bytes >> 20, state.needed_bytes >> 20);
-        match (before.space, state.space) {
-            (before, now) if before == now => {}
-            (_, DiskSpace::Ok) => log::info!("the disk has enough free space again: {free} MiB"),
-            (_, DiskSpace::Low) if free >= needed => {
+        match state.space {
+            DiskSpace::Ok => log::info!("the disk has enough free space again: {free} MiB"),
+            DiskSpace::Low if free >= needed => {
                 log::error!("the log cannot grow, as the line before says; only deletes are taken");
             }
-            (_, DiskSpace::Low) => {
+            DiskSpace::Low => {
                 log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; only deletes are taken");
             }
-            (_, DiskSpace::Critical) => {
+            DiskSpace::Critical => {
                 log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; nothing is applied");
             }
         }

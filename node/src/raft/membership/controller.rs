@@ -38,11 +38,12 @@ pub(in crate::raft) async fn run(cluster: Arc<ClusterView>, calls: Calls) {
     let mut configuration = cluster.configuration();
     let mut memory = Memory::default();
     loop {
+        let leads = leadership.borrow().leader == Some(cluster.me());
         let goes_on = tokio::select! {
             changed = leadership.changed() => changed.is_ok(),
             changed = roster.changed() => changed.is_ok(),
             changed = configuration.changed() => changed.is_ok(),
-            () = tokio::time::sleep(LOOK) => true,
+            () = tokio::time::sleep(LOOK), if leads => true,
         };
         if !goes_on {
             return;
