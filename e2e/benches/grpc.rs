@@ -29,6 +29,7 @@ const CLIENTS: usize = 64;
 /// Each client has 150 keys of its own.
 const KEYS: usize = 150;
 const VALUE: Bytes = Bytes::from_static(&[b'x'; 256]);
+const WATCHES: usize = 100;
 const LISTED: usize = 100_000;
 
 /// Compares Muster with etcd over gRPC.
@@ -69,6 +70,8 @@ enum Scenario {
     Update,
     /// The time from sending a put to its event, with one client
     Watch,
+    /// Events of 100 watches on all keys, while 64 clients put
+    Events,
     /// 100,000 keys of 1 KB in pages of 500
     List,
 }
@@ -81,7 +84,7 @@ async fn main() {
         "| scenario | Muster | etcd | Muster / etcd (lowest to highest) | servers' CPU for each: Muster | etcd |\n|---|---|---|---|---|---|"
     );
     for scenario in scenarios {
-        let is_load = !matches!(scenario, Scenario::Watch | Scenario::List);
+        let is_load = !matches!(scenario, Scenario::Watch | Scenario::Events | Scenario::List);
         for connections in if is_load { &options.connections[..] } else { &[1] } {
             compare(&options, *scenario, usize::from(*connections)).await;
         }
@@ -108,6 +111,7 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
             let (before, (clients, revisions)) = (used(), &mut stores[side]);
             let (figure, count) = match scenario {
                 Scenario::Watch => delay(&clients[0]).await,
+                Scenario::Events => events(clients, revisions, Duration::from_secs(options.seconds)).await,
                 Scenario::List => list(&clients[0]).await,
                 _ => load(clients, revisions, scenario, Duration::from_secs(options.seconds)).await,
             };
@@ -119,6 +123,7 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
     let ratio = median(&mut ratios);
     let (name, unit) = match scenario {
         Scenario::Watch => ("put to event, median".to_owned(), " µs"),
+        Scenario::Events => (format!("events of {WATCHES} watches"), "/s"),
         Scenario::List => ("listing".to_owned(), " ms"),
         _ => (format!("{scenario:?}, connections: {connections}").to_lowercase(), "/s"),
     };
@@ -126,7 +131,7 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
         (figures.each_mut().map(|all| median(all)), costs.each_mut().map(|all| median(all)));
     let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
     println!(
-        "| {name} | {muster:.0}{unit} | {other:.0}{unit} | {ratio:.2} ({lowest:.2} to {highest:.2}) | {own_cost:.0} µs | {other_cost:.0} µs |"
+        "| {name} | {muster:.0}{unit} | {other:.0}{unit} | {ratio:.2} ({lowest:.2} to {highest:.2}) | {own_cost:.1} µs | {other_cost:.1} µs |"
     );
     if scenario == Scenario::List {
         let peak = |pids: &Vec<u32>| {
@@ -206,6 +211,37 @@ async fn delay(client: &Client) -> (f64, usize) {
         delays.push(delay.as_secs_f64() * 1e6);
     }
     (median(&mut delays), delays.len())
+}
+
+/// Returns the events per second, and their number. The time runs until every watch has received every put.
+async fn events(clients: &[Client], revisions: &mut [i64], time: Duration) -> (f64, usize) {
+    let (client, RangeRequest { key: start, range_end, .. }) = (&clients[0], prefix("/registry/pods/"));
+    let create_request = Some(WatchCreateRequest { key: start, range_end, ..Default::default() });
+    let (create, mut stream) =
+        (WatchRequest { create_request, ..Default::default() }, client.open(Method::Watch).await.unwrap());
+    for _ in 0..WATCHES {
+        stream.send(&create).await;
+        assert!(stream.next::<WatchResponse>().await.unwrap().unwrap().created);
+    }
+    let began = Instant::now();
+    let write = async {
+        let (_, puts) = load(clients, revisions, Scenario::Put, time).await;
+        // An empty value marks the end.
+        put(client, key(0), "", 0).await;
+        puts + 1
+    };
+    let read = async {
+        let (mut events, mut ended) = (0, 0);
+        while ended < WATCHES {
+            let response = stream.next::<WatchResponse>().await.unwrap().unwrap();
+            events += response.events.len();
+            ended += response.events.iter().filter(|event| event.kv.as_ref().unwrap().value.is_empty()).count();
+        }
+        events
+    };
+    let (puts, events) = tokio::join!(write, read);
+    assert_eq!(events, puts * WATCHES);
+    (events as f64 / began.elapsed().as_secs_f64(), events)
 }
 
 /// Returns the milliseconds of the whole listing, and the number of pages.

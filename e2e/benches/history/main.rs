@@ -19,6 +19,7 @@ mod removal;
 #[path = "../../../cluster/benches/papers/report.rs"]
 #[allow(dead_code, reason = "shared with other benchmarks")]
 mod report;
+mod tail;
 mod watches;
 
 use std::path::{Path, PathBuf};
@@ -74,6 +75,8 @@ enum Scenario {
     Leases,
     /// A million revisions are compacted
     Compact,
+    /// The slowest writes while the engine merges and a node joins
+    Tail,
 }
 
 #[tokio::main]
@@ -95,6 +98,7 @@ async fn main() {
             Scenario::Stalled => watches::stalled(&store).await,
             Scenario::Leases => removal::leases(&store).await,
             Scenario::Compact => removal::compact(&store).await,
+            Scenario::Tail => tail::measure(store).await,
         };
         let build = if binaries::are_release() { "release" } else { "**debug**" };
         section.note(format!("Measured with {build} builds on one machine with {}.", page::machine()));

@@ -1,0 +1,51 @@
+//! The latency of writes while the nodes do long work in the background.
+
+use std::time::{Duration, Instant};
+
+use muster_e2e::drive::requests::of_log;
+use muster_e2e::drive::{Operation, Tally};
+use muster_e2e::until;
+use tokio::time::sleep;
+
+use crate::load::{Store, millis};
+use crate::report::Section;
+
+/// Their log exceeds the 128 MiB that a leader keeps, so a new node needs a snapshot.
+const KEYS: u64 = 500_000;
+/// Long enough for several flushes and merges of the engine.
+const STEADY: Duration = Duration::from_secs(20);
+
+pub(crate) async fn measure(mut store: Store) -> Section {
+    let mut section = Section::new("The slowest writes, at half of the highest rate");
+    store.write_each(KEYS, of_log);
+    let rate = store.rate(Operation::Write).per_second / 2.0;
+    let ((), tally) = store.under_load(Operation::Write, rate, sleep(STEADY)).await;
+    judge(&mut section, "the engine flushes and merges", &tally, STEADY);
+
+    store.cluster.add(&[]);
+    let mut joiner = store.cluster.nodes.pop().unwrap();
+    let join = async {
+        let began = Instant::now();
+        joiner.start().await;
+        let url = format!("http://{}/readyz", joiner.http());
+        let is_ready = async || store.cluster.http.get(&url).send().await.is_ok_and(|ready| ready.is_ok());
+        until(Duration::from_secs(120), async || is_ready().await.then_some(())).await.expect("the node catches up");
+        began.elapsed()
+    };
+    let (took, tally) = store.under_load(Operation::Write, rate, join).await;
+    assert!(joiner.process.has_logged("receiving a snapshot"));
+    judge(&mut section, &format!("a node joins and receives a snapshot of {KEYS} keys"), &tally, took);
+    section
+}
+
+fn judge(section: &mut Section, work: &str, tally: &Tally, took: Duration) {
+    let (median, tail, seconds) = (millis(tally, 0.5), millis(tally, 0.99), took.as_secs_f64());
+    let rate = tally.answers() as f64 / seconds;
+    section.goal(
+        tail < 5.0 * median,
+        format!(
+            "while {work}, the 99th percentile stays below five times the median: {tail:.1} ms and {median:.1} ms, at \
+             {rate:.0} writes a second for {seconds:.1} s"
+        ),
+    );
+}
