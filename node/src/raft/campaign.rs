@@ -157,8 +157,6 @@ struct Known {
     /// How many votes win an election.
     majority: usize,
     leadership: Option<(Option<Uuid>, u64)>,
-    /// When the core was told of it.
-    leadership_since: Mono,
     suspected: BTreeMap<Uuid, u64>,
     heard: Option<Instant>,
     pinged: Option<Instant>,
@@ -172,7 +170,7 @@ impl Known {
     fn refresh(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
         {
-            let metrics = view.raft.metrics();
+            let metrics = view.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
             let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
@@ -195,24 +193,30 @@ impl Known {
 
         let Leadership { leader, term, .. } = *view.leadership.borrow();
         let me = view.me();
-        if self.leadership != Some((leader, term)) {
-            let led = matches!(self.leadership, Some((Some(before), _)) if before == me);
-            (self.leadership, self.leadership_since) = (Some((leader, term)), now);
+        let before = self.leadership.replace((leader, term));
+        // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
+        let heard = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard);
+        if let (Some(at), Some((Some(leader), term))) = (heard, before) {
+            self.heard = heard;
+            let at = Mono::new(now.since_origin().saturating_sub(at.elapsed()));
+            election.handle(at, Input::LeaderHeard { leader, term });
+        }
+        if before != self.leadership {
             self.suspected.clear();
+            if matches!(before, Some((Some(led), _)) if led == me) && leader != Some(me) {
+                election.handle(now, Input::SteppedDown);
+            }
             match leader {
                 Some(leader) if leader == me => election.handle(now, Input::Won { term }),
-                _ if led => election.handle(now, Input::SteppedDown),
+                // The heartbeat may have come from the new leader.
+                Some(leader) if heard.is_some() => {
+                    self.heard = heard;
+                    election.handle(now, Input::LeaderHeard { leader, term });
+                }
                 _ => {}
             }
         }
         let Some(leader) = leader.filter(|leader| *leader != me) else { return };
-        // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
-        if let Some(heard) = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard) {
-            self.heard = Some(heard);
-            let at = Mono::new(now.since_origin().saturating_sub(heard.elapsed()));
-            // An earlier heartbeat may have come from another leader.
-            election.handle(at.max(self.leadership_since), Input::LeaderHeard { leader, term });
-        }
         if let Some(entry) = view.roster().members.get(&leader)
             && entry.state != MemberState::Alive
             && self.suspected.insert(leader, entry.incarnation) != Some(entry.incarnation)
@@ -221,7 +225,7 @@ impl Known {
         }
     }
 
-    /// Pings the other voters if that is due. Returns when the driver must look again.
+    /// Pings the other voters if that is due. Returns the time of the next check.
     fn ping(&mut self, context: &Context, activity: Activity, findings: &mpsc::Sender<Finding>) -> Instant {
         // Without a leader, the core waits until it can reach a majority, so pings are more frequent.
         let settled = matches!(activity, Activity::Following | Activity::Leading | Activity::Idle);

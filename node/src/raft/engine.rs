@@ -54,7 +54,7 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
         election_timeout_min: ms(options.election_timeout).saturating_sub(1),
         election_timeout_max: ms(options.election_timeout),
         enable_elect: false,
-        // Its ticks would wake every node five times for each heartbeat, and only send the heartbeats.
+        // openraft's ticks would wake every node five times per heartbeat. `send_heartbeats` replaces them.
         enable_tick: false,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again, because its disk may be an old copy.
@@ -76,7 +76,7 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
     config.validate().map_err(|error| StartError::Timing(error.to_string()))
 }
 
-/// Has the engine send heartbeats while this node leads. Runs until the engine stops.
+/// Triggers heartbeats while this node leads. Runs until the engine stops.
 pub(super) async fn send_heartbeats(view: Arc<ClusterView>, interval: Duration) {
     let mut leadership = view.leadership();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok()

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::transfer::Transfer;
 use crate::storage::DiskSpace;
 
-/// While a node is unfit to lead, how often it checks whether it leads.
+/// How often a node with a bad disk, or a removed node, checks whether it leads.
 const LOOK: Duration = Duration::from_millis(100);
 /// The pause between two tries. Where every disk is bad, each node evicts itself in turn, and each transfer stops
 /// writes for milliseconds.

@@ -50,7 +50,7 @@ struct Proof {
     fresh_at: AtomicU64,
     /// A reader has asked since the last renewal.
     wanted: AtomicBool,
-    /// The first such reader wakes the renewal. The others only read the flag, so they do not contend.
+    /// Wakes `refresh`. Only the reader that sets `wanted` notifies, so that readers do not contend.
     renew: Notify,
 }
 

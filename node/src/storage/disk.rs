@@ -61,7 +61,7 @@ impl DiskState {
         self.stalled_at(Instant::now())
     }
 
-    /// The least time until the disk can count as hanging.
+    /// The disk cannot count as hanging before this time has passed.
     pub(crate) fn until_stalled(&self) -> Duration {
         self.writing_since.map_or(STALLED, |since| STALLED.saturating_sub(since.elapsed()))
     }
