@@ -1,4 +1,7 @@
 //! The latency of writes while the nodes do long work in the background.
+//!
+//! The clients wait for their answers, so a stall delays only 64 writes. The 99th percentile can miss it, and the report
+//! also has the slowest write.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +13,7 @@ use tokio::time::sleep;
 use crate::load::{Store, millis};
 use crate::report::Section;
 
-/// Their log exceeds the 128 MiB that a leader keeps, so a new node needs a snapshot.
+/// The log of this many writes exceeds the 128 MiB that a leader keeps, so a new node needs a snapshot.
 const KEYS: u64 = 500_000;
 /// Long enough for several flushes and merges of the engine.
 const STEADY: Duration = Duration::from_secs(20);
@@ -18,7 +21,14 @@ const STEADY: Duration = Duration::from_secs(20);
 pub(crate) async fn measure(mut store: Store) -> Section {
     let mut section = Section::new("The slowest writes, at half of the highest rate");
     store.write_each(KEYS, of_log);
-    let rate = store.rate(Operation::Write).per_second / 2.0;
+    let highest = store.rate(Operation::Write).per_second;
+    section.note(format!("The highest rate is {highest:.0} writes a second."));
+    // A client pauses after each answer, so it sends less than it is asked to. Short trials correct that.
+    let (mut rate, trial) = (highest / 2.0, Duration::from_secs(2));
+    for _ in 0..3 {
+        let ((), tally) = store.under_load(Operation::Write, rate, sleep(trial)).await;
+        rate *= highest / 2.0 * trial.as_secs_f64() / tally.answers() as f64;
+    }
     let ((), tally) = store.under_load(Operation::Write, rate, sleep(STEADY)).await;
     judge(&mut section, "the engine flushes and merges", &tally, STEADY);
 
@@ -40,12 +50,12 @@ pub(crate) async fn measure(mut store: Store) -> Section {
 
 fn judge(section: &mut Section, work: &str, tally: &Tally, took: Duration) {
     let (median, tail, seconds) = (millis(tally, 0.5), millis(tally, 0.99), took.as_secs_f64());
-    let rate = tally.answers() as f64 / seconds;
+    let (rate, slowest) = (tally.answers() as f64 / seconds, millis(tally, 1.0));
     section.goal(
         tail < 5.0 * median,
         format!(
             "while {work}, the 99th percentile stays below five times the median: {tail:.1} ms and {median:.1} ms, at \
-             {rate:.0} writes a second for {seconds:.1} s"
+             {rate:.0} writes a second for {seconds:.1} s. The slowest write took {slowest:.0} ms"
         ),
     );
 }

@@ -19,9 +19,10 @@ use crate::system::MEMBERS;
 const SUSTAINED: [&str; 3] =
     ["--quota-backend-bytes=-1", "--auto-compaction-mode=periodic", "--auto-compaction-retention=1m"];
 
-/// Keys that a transaction writes when the cluster is filled. With values of 1 KiB, that is half of the window of
-/// HTTP/2, which the load generator must not exceed.
-pub(crate) const TOGETHER: u64 = 32;
+/// Keys that a transaction writes when the cluster is filled. They must fit into half of HTTP/2's window of 64 KiB.
+pub(crate) fn together(value: usize) -> u64 {
+    (32 * 1024 / value.max(1024)) as u64
+}
 
 /// Path of etcd: from the options, or from `PATH`.
 pub(crate) fn find(options: &Options) -> Option<PathBuf> {
@@ -37,11 +38,12 @@ pub(crate) async fn start(program: PathBuf, sustained: bool) -> io::Result<Etcd>
     Etcd::start(program, MEMBERS, if sustained { &SUSTAINED } else { &[] }).await
 }
 
-/// Writes [`TOGETHER`] keys in a transaction. The number in `key` is that of the transaction.
+/// Writes keys [`together`] in a transaction. The number in `key` is that of the transaction.
 pub(crate) fn put_many(_: Operation, key: &str, value: &[u8], _: Option<WriteId>) -> Request {
-    let first = TOGETHER * number_of(key).expect("the load generator numbers its keys");
+    let count = together(value.len());
+    let first = count * number_of(key).expect("the load generator numbers its keys");
     let value = Bytes::copy_from_slice(value);
     let put = |number| PutRequest { key: key_of(number).into(), value: value.clone(), ..Default::default() }.into();
-    let txn = TxnRequest { success: (first..first + TOGETHER).map(put).collect(), ..Default::default() };
+    let txn = TxnRequest { success: (first..first + count).map(put).collect(), ..Default::default() };
     Request::Grpc(Method::Txn, grpc::frame(&txn))
 }

@@ -8,6 +8,9 @@
 //!
 //! Each process has one thread. There is no HTTP, no election and no state. All requests have the same length, so the
 //! leader need not parse them, and its answer is a constant.
+//!
+//! All clients use the leader, which has one group in flight. With a slow disk and many clients, a store that pipelines
+//! its groups could be faster.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

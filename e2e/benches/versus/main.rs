@@ -125,7 +125,8 @@ fn measure(systems: &[System], keys: u64, options: &Options, runtime: &Runtime) 
 
 /// Records the processor time and the memory of the idle stores. They are measured at the same time.
 fn rest(systems: &[System], options: &Options, results: &mut Results) -> io::Result<()> {
-    let stores = Vec::from_iter(systems.iter().filter(|system| system.is_store()));
+    let mut stores = Vec::from_iter(systems.iter().filter(|system| system.is_store()));
+    stores.dedup_by_key(|store| store.pids());
     let used = || stores.iter().map(|store| usage::exact_time(&store.pids())).collect::<io::Result<Vec<_>>>();
     thread::sleep(SETTLE);
     for _ in 0..options.rounds {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 
 use crate::cell::Cell;
@@ -38,8 +39,10 @@ pub(crate) struct Options {
     #[arg(default_value_ifs([("quick", "true", "10000"), ("sustained", "true", "400000")]))]
     pub(crate) sizes: Vec<u64>,
 
-    /// Size of a value in bytes [sustained: 1024]
+    /// Size of a value in bytes, at most 8192 [sustained: 1024]
+    // The load generator ignores the flow control of HTTP/2.
     #[arg(long, default_value = "256", default_value_if("sustained", "true", "1024"))]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(..=8192))]
     pub(crate) value_size: usize,
 
     /// Cells to measure [sustained: write-64,mixed-64]

@@ -78,9 +78,9 @@ impl System {
         }
     }
 
-    /// Whether this is a store with processes of its own.
+    /// Whether this is a store, and not a limit.
     pub(crate) fn is_store(&self) -> bool {
-        matches!(self, Self::Muster(_) | Self::Before(_) | Self::Etcd(_))
+        !matches!(self, Self::Floor(_) | Self::Bare(_))
     }
 
     /// Process ids of the servers that receive requests.
@@ -138,7 +138,7 @@ impl System {
         let Some(mut requests) = self.requests(Operation::Write, keys, options) else { return Ok(()) };
         if let Self::Etcd(_) = self {
             requests.build = etcd::put_many;
-            requests.keys = keys.div_ceil(etcd::TOGETHER);
+            requests.keys = keys.div_ceil(etcd::together(options.value_size));
         }
         let (targets, measured) = (self.targets().await, Duration::from_secs_f64(FILL_EACH_WITHIN * keys as f64));
         let keys = requests.keys;

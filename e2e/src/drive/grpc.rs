@@ -1,5 +1,5 @@
-//! Just enough HTTP/2 for one gRPC call at a time. With h2, the load generator would take a fifth of the processors
-//! from the servers.
+//! Just enough HTTP/2 for one gRPC call at a time. With h2, the load generator would use a fifth of the machine's
+//! processor time.
 //!
 //! This client never waits for the server's flow control. It sends short messages, and servers reopen their windows long
 //! before these are used up. If a server disagrees, it closes the connection, and the call counts as failed.
@@ -26,7 +26,7 @@ const PAYLOAD: usize = 16 << 10;
 /// Bytes of responses that a connection can receive.
 const WINDOW: u32 = 2_000_000_000;
 
-/// Appends a call, after so many earlier ones on its connection.
+/// Appends a call. `earlier` is the number of calls that its connection has carried.
 pub(super) fn encode(method: Method, message: &[u8], earlier: u32, into: &mut Vec<u8>) {
     if earlier == 0 {
         into.extend_from_slice(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
