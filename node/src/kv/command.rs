@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use muster_ring::LayoutChange;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::users::UserChange;
 use super::{Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
@@ -26,8 +26,8 @@ pub struct Write {
 }
 
 /// A change to the keys or to the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Encoded", into = "Encoded")]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "Encoded")]
 pub enum Command {
     /// Changes keys.
     Kv(Operation),
@@ -99,10 +99,10 @@ impl Command {
     }
 }
 
-/// Both kinds in one enum, in the order that fixes their encoding.
+/// Both kinds in one enum, in the order that fixes their encoding. The most frequent command is encoded from references.
 #[derive(Serialize, Deserialize)]
-enum Encoded {
-    PlainPut { key: Bytes, value: Bytes, content_type: Option<Bytes>, condition: Condition },
+enum Encoded<B = Bytes> {
+    PlainPut { key: B, value: B, content_type: Option<B>, condition: Condition },
     Delete(Bytes, Condition),
     DeletePrefix(Bytes),
     Configure { name: String, value: String },
@@ -143,15 +143,21 @@ impl From<Encoded> for Command {
     }
 }
 
-impl From<Command> for Encoded {
-    fn from(command: Command) -> Self {
-        match command {
-            Command::Kv(Operation::Put(put, condition)) => match put {
-                Put { key, value: Some(value), content_type, lifetime: Lifetime::Unlimited } => {
-                    Self::PlainPut { key, value, content_type, condition }
-                }
-                put => Self::Put(put, condition),
-            },
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Encoded::from(self).serialize(serializer)
+    }
+}
+
+impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
+    fn from(command: &'a Command) -> Self {
+        if let Command::Kv(Operation::Put(put, condition)) = command
+            && let Put { key, value: Some(value), content_type, lifetime: Lifetime::Unlimited } = put
+        {
+            return Self::PlainPut { key, value, content_type: content_type.as_ref(), condition: condition.clone() };
+        }
+        match command.clone() {
+            Command::Kv(Operation::Put(put, condition)) => Self::Put(put, condition),
             Command::Kv(Operation::Delete(key, condition)) => Self::Delete(key, condition),
             Command::Kv(Operation::DeletePrefix(prefix)) => Self::DeletePrefix(prefix),
             Command::Kv(Operation::Txn(txn)) => Self::Txn(txn),
