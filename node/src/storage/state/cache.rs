@@ -11,9 +11,9 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 
 use bytes::Bytes;
+use lsm_tree::Slice;
 use parking_lot::Mutex;
 
 /// With 64 shards, two threads rarely need the same one.
@@ -40,9 +40,9 @@ pub(super) struct Ticket {
 
 #[derive(Debug, Default)]
 struct Shard {
-    rows: HashMap<Arc<[u8]>, Slot>,
+    rows: HashMap<Slice, Slot>,
     /// Second-chance queue, oldest first. It may contain removed keys.
-    queue: VecDeque<Arc<[u8]>>,
+    queue: VecDeque<Slice>,
     bytes: u64,
     /// Counts the changes by the applier.
     version: u64,
@@ -133,7 +133,7 @@ impl Shard {
             let old = std::mem::replace(&mut slot.row, row);
             self.bytes -= self::cost(key, &old);
         } else {
-            let key: Arc<[u8]> = key.into();
+            let key = Slice::from(key);
             self.queue.push_back(key.clone());
             self.rows.insert(key, Slot { row, read: false });
         }

@@ -29,10 +29,10 @@ pub(super) struct View {
     pub(super) tables: Arc<Tables>,
 }
 
-/// The latest rows; `None`: removed.
+/// The latest rows; `None`: removed. A [`Slice`] holds a short name inline, so a search rarely follows a pointer.
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
-    pub(super) rows: OrdMap<Bytes, Option<Bytes>>,
+    pub(super) rows: OrdMap<Slice, Option<Bytes>>,
     pub(super) bytes: u64,
 }
 
@@ -80,7 +80,7 @@ impl Memtable {
     pub(super) fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
         let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len) as u64;
         self.bytes += size(&value);
-        match self.rows.insert(Bytes::copy_from_slice(row), value) {
+        match self.rows.insert(row.into(), value) {
             Some(old) => self.bytes -= size(&old),
             None => self.bytes += row.len() as u64 + OVERHEAD,
         }
@@ -128,7 +128,7 @@ impl Iterator for ViewRows {
                 self.tables.next();
             }
             if let (row, Some(value)) = self.memory.next()? {
-                return Some(Ok((row[..].into(), value[..].into())));
+                return Some(Ok((row, value[..].into())));
             }
         }
     }
@@ -141,14 +141,14 @@ struct MemoryRows {
 }
 
 impl Iterator for MemoryRows {
-    type Item = (Bytes, Option<Bytes>);
+    type Item = (Slice, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
         let (start, end) = (self.range.0.as_ref().map(|row| &row[..]), self.range.1.as_ref().map(|row| &row[..]));
         let firsts = self.memtables.iter().filter_map(|memtable| memtable.rows.range::<_, [u8]>((start, end)).next());
         // Of equal rows, the first.
         let (row, value) = firsts.min_by_key(|(row, _)| *row).map(|(row, value)| (row.clone(), value.clone()))?;
-        self.range.0 = Bound::Excluded(row[..].into());
+        self.range.0 = Bound::Excluded(row.clone());
         Some((row, value))
     }
 }
