@@ -14,6 +14,11 @@ use muster_listener::IoCause;
 
 use super::driver::Unsynced;
 
+/// A segment is filled 16 KiB at a time. Linux caches a longer write as one unit, and each later sync walks all of it.
+const ZEROS: &[u8] = &[0; 16 << 10];
+/// 1 MiB of zeros are synced at a time, because syncs of the log wait for them.
+const ZEROS_PER_SYNC: usize = 1 << 20;
+
 /// Injected faults.
 #[cfg(test)]
 #[derive(Debug, Default)]
@@ -120,19 +125,17 @@ impl LogFile {
         self.unsynced.sync(|| self.file.sync_data())
     }
 
-    /// Writes zeros from `from` to `to` and syncs them with the file's length. In steps, since syncs of the log wait for
-    /// them.
+    /// Writes zeros from `from` to `to`, and syncs them with the file's length.
     pub(super) fn zero(&self, from: u64, to: u64) -> io::Result<()> {
         #[cfg(test)]
         if self.faults.space.load(Ordering::SeqCst) {
             return Err(ErrorKind::StorageFull.into());
         }
-        const ZEROS: &[u8] = &[0; 1 << 20];
-        let mut at = from;
-        while at < to {
-            let length = ZEROS.len().min((to - at) as usize);
-            self.write_at(&ZEROS[..length], at)?;
-            at += length as u64;
+        for step in (from..to).step_by(ZEROS_PER_SYNC) {
+            let end = to.min(step + ZEROS_PER_SYNC as u64);
+            for at in (step..end).step_by(ZEROS.len()) {
+                self.write_at(&ZEROS[..ZEROS.len().min((end - at) as usize)], at)?;
+            }
             self.unsynced.sync(|| self.file.sync_all())?;
         }
         Ok(())
