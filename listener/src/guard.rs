@@ -39,7 +39,8 @@ impl Guard {
         let (mut head, code, message) = match lacking(request, token).filter(|_| !is_health_check(request.path())) {
             Some(objection) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, objection.to_owned()),
             None => {
-                (HttpResponse::Forbidden(), ErrorCode::Forbidden, self.objection(request.method(), request.headers())?)
+                let objection = self.objection(request.method(), request.headers())?;
+                (HttpResponse::Forbidden(), ErrorCode::Forbidden, objection)
             }
         };
         let outcome = (!is_read(request.method())).then_some(Outcome::NotApplied);

@@ -136,6 +136,23 @@ async fn handle(
     payload: Payload,
     at: At<'_>,
 ) -> Result<HttpResponse, ApiError> {
+    // actix copies this future several times for each request. The boxes keep it small.
+    match (at.route, at.verb) {
+        (Route::Key, Verb::Get | Verb::Head) => kv::get(app, request, at.varying).await,
+        (Route::Key, Verb::Put | Verb::Post) => Box::pin(kv::put(app, request, payload, at.varying)).await,
+        (Route::RingKey, Verb::Get | Verb::Head) => Box::pin(ring::get(app, request, at.varying)).await,
+        (Route::RingKey, Verb::Put | Verb::Post) => Box::pin(ring::put(app, request, payload, at.varying)).await,
+        _ => Box::pin(handle_other(app, request, payload, at)).await,
+    }
+}
+
+/// Handles all requests except reads and puts of one key.
+async fn handle_other(
+    app: &Arc<AppState>,
+    request: &HttpRequest,
+    payload: Payload,
+    at: At<'_>,
+) -> Result<HttpResponse, ApiError> {
     let At { route, varying, verb } = at;
     let methods = ROUTES[route as usize].2;
     if verb.only_reads()
@@ -145,26 +162,21 @@ async fn handle(
         Query::parse(request.query_string())?.finish()?;
     }
     match (route, verb) {
-        (Route::Key, Verb::Get | Verb::Head) => kv::get(app, request, varying).await,
-        (Route::Key, Verb::Put | Verb::Post) => kv::put(app, request, payload, varying).await,
         (Route::Key, Verb::Delete) => kv::delete(app, request, varying).await,
         (Route::Keys, Verb::Get | Verb::Head) => kv::list(app, request).await,
         (Route::Keys, Verb::Delete) => kv::delete_prefix(app, request).await,
-        // Boxed, because every request would pay for the size of these futures.
-        (Route::History, Verb::Get | Verb::Head) => Box::pin(kv::history(app, request, varying)).await,
-        (Route::Watch, Verb::Get) => Box::pin(watch::get(app, request)).await,
-        (Route::Txn, Verb::Post) => Box::pin(txn::post(app, request, payload)).await,
-        (Route::Compact, Verb::Post) => Box::pin(kv::compact(app, request, payload)).await,
-        (Route::Leases, Verb::Post) => Box::pin(lease::grant(app, request, payload)).await,
-        (Route::Lease, Verb::Get | Verb::Head) => Box::pin(lease::get(app, request, varying)).await,
-        (Route::Lease, Verb::Delete) => Box::pin(lease::revoke(app, request, varying)).await,
-        (Route::Renew, Verb::Post) => Box::pin(lease::renew(app, request, varying)).await,
-        (Route::Lock, Verb::Get | Verb::Head) => Box::pin(lease::holder(app, request, varying)).await,
-        (Route::Lock, Verb::Post) => Box::pin(lease::lock(app, request, payload, varying)).await,
-        (Route::Lock, Verb::Delete) => Box::pin(lease::unlock(app, request, varying)).await,
+        (Route::History, Verb::Get | Verb::Head) => kv::history(app, request, varying).await,
+        (Route::Watch, Verb::Get) => watch::get(app, request).await,
+        (Route::Txn, Verb::Post) => txn::post(app, request, payload).await,
+        (Route::Compact, Verb::Post) => kv::compact(app, request, payload).await,
+        (Route::Leases, Verb::Post) => lease::grant(app, request, payload).await,
+        (Route::Lease, Verb::Get | Verb::Head) => lease::get(app, request, varying).await,
+        (Route::Lease, Verb::Delete) => lease::revoke(app, request, varying).await,
+        (Route::Renew, Verb::Post) => lease::renew(app, request, varying).await,
+        (Route::Lock, Verb::Get | Verb::Head) => lease::holder(app, request, varying).await,
+        (Route::Lock, Verb::Post) => lease::lock(app, request, payload, varying).await,
+        (Route::Lock, Verb::Delete) => lease::unlock(app, request, varying).await,
         (Route::RingKeys, Verb::Get | Verb::Head) => ring::list(app, request).await,
-        (Route::RingKey, Verb::Get | Verb::Head) => ring::get(app, request, varying).await,
-        (Route::RingKey, Verb::Put | Verb::Post) => ring::put(app, request, payload, varying).await,
         (Route::RingKey, Verb::Delete) => ring::delete(app, request, varying).await,
         (Route::Ring, Verb::Get | Verb::Head) => layout::get(app, request).await,
         (Route::Members, Verb::Get | Verb::Head) => Ok(answer::ok(&app.admin.members())),
@@ -181,12 +193,12 @@ async fn handle(
         (Route::Leave, Verb::Post) => cluster::remove(app, request, payload, varying, true).await,
         (Route::Remove, Verb::Post) => cluster::remove(app, request, payload, varying, false).await,
         (Route::Forget, Verb::Post) => layout::forget(app, request, payload, varying).await,
-        (Route::Revision, Verb::Post) => Box::pin(cluster::skip(app, request, payload)).await,
-        (Route::Backup, Verb::Get) => Box::pin(cluster::backup(app, request)).await,
-        (Route::Users, Verb::Get | Verb::Head) => Box::pin(users::get(app, request)).await,
-        (Route::Users, Verb::Post) => Box::pin(users::post(app, request, payload)).await,
-        (Route::Login, Verb::Post) => Box::pin(users::login(app, request, payload)).await,
-        (Route::Gateway, Verb::Post) => Ok(Box::pin(gateway::post(app, request, payload, varying)).await),
+        (Route::Revision, Verb::Post) => cluster::skip(app, request, payload).await,
+        (Route::Backup, Verb::Get) => cluster::backup(app, request).await,
+        (Route::Users, Verb::Get | Verb::Head) => users::get(app, request).await,
+        (Route::Users, Verb::Post) => users::post(app, request, payload).await,
+        (Route::Login, Verb::Post) => users::login(app, request, payload).await,
+        (Route::Gateway, Verb::Post) => Ok(gateway::post(app, request, payload, varying).await),
         (Route::Version, Verb::Get | Verb::Head) => Ok(gateway::version()),
         (Route::Health, Verb::Get | Verb::Head) => Ok(gateway::health(app, request)),
         (Route::Live, Verb::Get | Verb::Head) => Ok(health::live()),
@@ -338,7 +350,7 @@ async fn guarded(
     }
     // Without users, only the log of changes needs the caller.
     if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
-        let_in(app, request, level).await?;
+        Box::pin(let_in(app, request, level)).await?;
     }
     let response = handle(app, request, payload, at).await;
     // A node without data answers questions about itself. Reads of keys fail, unless they wait for the data.

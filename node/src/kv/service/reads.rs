@@ -24,14 +24,18 @@ impl Keyspace {
     ) -> Result<Reading<Option<Versioned>>, ReadError> {
         if revision.is_some() {
             let key = key.to_vec();
-            return self.read(revision, freshness, timeout, move |reader| reader.get(&key, revision)).await;
+            return Box::pin(self.read(revision, freshness, timeout, move |reader| reader.get(&key, revision))).await;
         }
+        // Most reads wait for nothing. The boxes keep their future small.
         let deadline = Instant::now() + timeout;
-        self.refresh(freshness, deadline).await?;
+        match freshness == Freshness::default() {
+            true => self.has_data()?,
+            false => Box::pin(self.refresh(freshness, deadline)).await?,
+        }
         let fresh_at = self.reads.fresh_at();
         let (data, revision) = match self.state.cached(key)? {
             Some((found, revision)) => (Some(found), revision),
-            None => self.disk.get(key, deadline).await?,
+            None => Box::pin(self.disk.get(key, deadline)).await?,
         };
         Ok(self.reading(data, revision, fresh_at))
     }
