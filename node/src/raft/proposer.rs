@@ -90,7 +90,7 @@ impl Proposer {
     }
 
     async fn try_until(&self, writes: Vec<Write>, forwarded: bool, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
-        if let Some(permit) = self.permit() {
+        if let Some(permit) = self.permit(&writes) {
             let leader = self.context.view.leadership.borrow().leader;
             if forwarded && leader != Some(self.context.view.me()) {
                 return Err(Refusal::NotLeader(leader));
@@ -110,11 +110,11 @@ impl Proposer {
 
     /// Lets the caller propose by itself, while no write is queued. Going through another task would add a tenth to the
     /// latency of a single writer.
-    fn permit(&self) -> Option<SemaphorePermit<'_>> {
+    fn permit(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
         if self.queue.capacity() < QUEUE {
             return None;
         }
-        self.in_flight.try_acquire().ok()
+        self.in_flight.try_acquire_many(if writes.len() > 1 { IN_FLIGHT } else { 1 }).ok()
     }
 }
 
@@ -127,7 +127,7 @@ async fn run(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::R
         };
         let Some(first) = waited else { return };
         let Ok(mut permit) = in_flight.clone().acquire_owned().await else { return };
-        if !jobs.is_empty() {
+        if !jobs.is_empty() || first.writes.len() > 1 {
             let Ok(others) = in_flight.clone().acquire_many_owned(IN_FLIGHT - 1).await else { return };
             permit.merge(others);
         }
