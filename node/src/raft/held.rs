@@ -6,10 +6,11 @@
 //! Only the follower's own copy of the data waits for the update. The leader answers the writer, and for a linearizable
 //! read it sends the commit index at once (`majority.rs`).
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::types::TypeConfig;
 
@@ -23,6 +24,8 @@ type Request = AppendEntriesRequest<TypeConfig>;
 #[derive(Debug, Default)]
 pub(super) struct Held {
     request: Option<(Request, Instant)>,
+    /// It outlives the request. Postponing a timer is free, but tokio makes a system call for a new one this short.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Held {
@@ -37,8 +40,15 @@ impl Held {
         None
     }
 
-    /// When the held request must be sent alone.
-    pub(super) fn due(&self) -> Option<Instant> {
+    /// Waits until the held request must be sent alone; for ever if there is none. Cancel-safe.
+    pub(super) async fn expired(&mut self) {
+        let Some(due) = self.due() else { return std::future::pending().await };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
+        timer.as_mut().reset(due);
+        timer.await;
+    }
+
+    fn due(&self) -> Option<Instant> {
         self.request.as_ref().map(|(_, due)| *due)
     }
 

@@ -211,7 +211,6 @@ where
             let deadline = self.pending.front().map(|first| first.deadline);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
             let room = self.pending.len() < PIPELINE && bytes < PIPELINE_BYTES;
-            let due = self.held.due();
             // The answer to the previous heartbeat may have arrived. It counts for this one, but only after this one
             // was sent.
             let beats = matches!(self.purpose, Purpose::Heartbeats);
@@ -252,7 +251,7 @@ where
                         self.send_held().await?;
                     }
                 },
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.send_held().await?,
+                () = self.held.expired() => self.send_held().await?,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {ANSWER_TIMEOUT:?}")));
                 }
