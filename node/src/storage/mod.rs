@@ -415,12 +415,17 @@ fn maintain(
             disk.update(|measured| measured.merge = merge);
             let now = disk.state();
             let tidies = rounds.next() == Some(0);
+            if tidies {
+                // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
+                drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+            }
             // Files need space. Without it the engine could not be used until it is opened again.
-            if now.space != DiskSpace::Critical && !state.ran_out_of_space() {
-                let synced = state.sync_history();
-                if tidies && let Err(error) = synced.and_then(|()| state.rest(now)) {
-                    ::log::warn!("{error}");
-                }
+            if tidies
+                && now.space != DiskSpace::Critical
+                && !state.ran_out_of_space()
+                && let Err(error) = state.rest(now)
+            {
+                ::log::warn!("{error}");
             }
             std::thread::park_timeout(MEASURES);
         }
@@ -511,7 +516,7 @@ fn write_format(dir: &Path, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
 
 /// Checks that the state contains all purged entries.
 fn check_state_reaches_log(dir: &Path, log: &Log, state: &State) -> Result<(), OpenError> {
-    let applied = state.progress().borrow().applied.map(|applied| applied.index);
+    let applied = state.applied().map(|applied| applied.index);
     let purged = log.bounds().purged.map(|purged| purged.index);
     if applied >= purged {
         return Ok(());

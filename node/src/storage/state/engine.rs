@@ -8,7 +8,8 @@
 //!
 //! - A crash loses the memtables. The log has their entries: it is purged only up to [`Engine::flushed`].
 //! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for its lock.
-//! - The [`EventLog`] is synced before each flush, because rows name its records.
+//! - The [`EventLog`] is synced before each flush, because rows name its records. A third thread syncs it as it grows,
+//!   so that no sync is long.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ use lsm_tree::{
 use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::event_log::EventLog;
+use super::event_log::{EventLog, Start};
 use super::pace::{Merges, Pace};
 use super::view::{Memtable, Range, Tables, View, ViewRows};
 use super::{REPLACE, StateError};
@@ -179,9 +180,11 @@ impl Engine {
     fn start(&mut self) -> std::io::Result<()> {
         #[cfg(not(simulated))]
         // Requests come before merges.
-        for (name, nice, step) in
-            [("state-flush", 0, Shared::flush as fn(&Shared) -> _), ("state-merge", 10, Shared::merge_some)]
-        {
+        for (name, nice, step) in [
+            ("state-flush", 0, Shared::flush as fn(&Shared) -> _),
+            ("state-merge", 10, Shared::merge_some),
+            ("state-history", 0, |shared| Ok(shared.events.sync_beyond(0).map(|()| false)?)),
+        ] {
             let shared = self.shared.clone();
             self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 // Linux changes only the calling thread. Without the right to do so, it runs like the others.
@@ -233,6 +236,16 @@ impl Engine {
             shared.note_change(&mut status);
         }
         Ok(())
+    }
+
+    /// Appends records to the history. Blocks if [`Self::is_calm`] was false, and then returns true.
+    pub(super) fn append_events(&self, start: Start, records: Bytes) -> Result<bool, StateError> {
+        let writes = !self.events().is_calm();
+        self.events().append(start, records).map_err(|error| self.error(error))?;
+        if writes {
+            self.shared.note_change(&mut self.shared.status.lock());
+        }
+        Ok(writes)
     }
 
     /// Whether a batch and its events will certainly not wait for the disk.
@@ -361,8 +374,8 @@ impl Shared {
         let rows = rows.iter().map(|(row, value)| {
             steps.wrote(row.len() + value.as_ref().map_or(0, Bytes::len))?;
             Ok(match value {
-                Some(value) => InternalValue::from_components(&row[..], &value[..], number, ValueType::Value),
-                None => InternalValue::new_tombstone(&row[..], number),
+                Some(value) => InternalValue::from_components(row.clone(), &value[..], number, ValueType::Value),
+                None => InternalValue::new_tombstone(row.clone(), number),
             })
         });
         if let Some((tables, _)) = self.tree.flush_to_tables(rows)? {

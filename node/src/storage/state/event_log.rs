@@ -179,18 +179,22 @@ impl EventLog {
 
     /// Brings all records to the disk. Blocks.
     pub(in crate::storage) fn sync(&self) -> io::Result<()> {
+        self.write()?;
         self.sync_beyond(0)
     }
 
-    /// Syncs if more than this many bytes need it. Syncs of the raft log would wait behind a long one. Blocks.
+    /// Syncs the files if more than this many bytes in them need it. Syncs of the raft log would wait behind a long one.
+    /// Blocks.
     pub(in crate::storage) fn sync_beyond(&self, bytes: u64) -> io::Result<()> {
         let mut synced = self.synced.lock();
-        let end = self.contents.lock().end;
-        if end - *synced <= bytes {
-            return Ok(());
-        }
-        self.write()?;
-        let files = std::mem::take(&mut *self.writer.lock());
+        let (files, end) = {
+            let mut unsynced = self.writer.lock();
+            let end = self.contents.lock().written;
+            if end - *synced <= bytes {
+                return Ok(());
+            }
+            (std::mem::take(&mut *unsynced), end)
+        };
         self.once(|| {
             // A simulated disk copies the folder when the engine has written a table.
             if cfg!(not(simulated)) {

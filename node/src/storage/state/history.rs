@@ -11,8 +11,6 @@ use crate::kv::{Cursor, Event, Keys, ReadError, Rejection};
 
 /// 128 KiB of the event log are read at a time. A watch whose client does not read keeps them in memory.
 const PIECE: usize = if cfg!(test) { 256 } else { 128 << 10 };
-/// The event log is synced after 2 MiB, which a disk writes in about 10 ms.
-const UNSYNCED: u64 = 2 << 20;
 
 /// A place in the history. It may remember where the event log has that place.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -142,12 +140,5 @@ impl State {
         engine.flush()?;
         engine.events().retire(earlier.history.unwrap_or_default().oldest_event().max(by_size.unwrap_or(0)));
         Ok(())
-    }
-
-    /// Syncs the history if enough of it has gathered. Call it a few times each second. Blocks.
-    pub fn sync_history(&self) -> Result<(), StateError> {
-        let generation = self.generation();
-        let engine = generation.engine()?;
-        engine.events().sync_beyond(UNSYNCED).map_err(|error| engine.error(error))
     }
 }

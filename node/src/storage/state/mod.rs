@@ -243,6 +243,11 @@ impl State {
         self.progress.subscribe()
     }
 
+    /// The last applied entry.
+    pub fn applied(&self) -> Option<Position> {
+        self.progress.borrow().applied
+    }
+
     /// The replicated configuration.
     pub fn configuration(&self) -> watch::Receiver<Arc<BTreeMap<String, String>>> {
         self.configuration.subscribe()

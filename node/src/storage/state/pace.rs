@@ -1,7 +1,7 @@
 //! Lets requests go first while tables are written.
 //!
 //! ```text
-//! write 2 MiB, sync │ rest as long │ write 2 MiB, sync │ rest as long │ ...
+//! write 512 KiB, sync │ rest as long │ write 512 KiB, sync │ rest as long │ ...
 //! ```
 //!
 //! The log's syncs wait for all that the disk has to write. A whole table of 64 MiB would hold them up for hundreds of
@@ -18,8 +18,10 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use super::rows::{DELETED, Deletion};
 
-/// 2 MiB: a disk writes them in about 10 ms.
-const STEP: usize = 2 << 20;
+/// 512 KiB: a disk writes them in a few milliseconds at most.
+const STEP: usize = 512 << 10;
+/// 2 MiB in a hurry, so that a disk with slow syncs keeps up.
+const HURRIED_STEP: usize = 2 << 20;
 
 /// A disk that takes longer hangs.
 const LONGEST_REST: Duration = Duration::from_secs(1);
@@ -75,9 +77,10 @@ impl Steps {
     /// Call it for each row, with its size. Rests from time to time.
     pub(super) fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.bytes += bytes;
-        if self.bytes >= STEP && cfg!(not(simulated)) {
+        let hurries = self.pace.hurry.load(Relaxed) || self.pace.ended.load(Relaxed);
+        if self.bytes >= if hurries { HURRIED_STEP } else { STEP } && cfg!(not(simulated)) {
             self.pace.sync(self.since)?;
-            if !self.pace.hurry.load(Relaxed) && !self.pace.ended.load(Relaxed) {
+            if !hurries {
                 std::thread::sleep(self.began.elapsed().min(LONGEST_REST));
             }
             *self = self.pace.steps();

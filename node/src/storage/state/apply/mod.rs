@@ -144,8 +144,7 @@ impl<'a> Applier<'a> {
         let (mut batch, engine) = (std::mem::take(&mut self.batch), self.generation.engine()?);
         let mut excess = None;
         if let Some((start, records)) = batch.events {
-            let may_block = !engine.events().is_calm();
-            engine.events().append(start, records.into()).map_err(|error| engine.error(error))?;
+            let may_block = engine.append_events(start, records.into())?;
             excess = self.state.far_too_old().filter(|_| may_block);
         }
         excess.into_iter().for_each(|revision| self.forget_events_before(revision));
