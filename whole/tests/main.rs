@@ -4,6 +4,7 @@
 mod crash_points;
 mod evidence;
 mod layouts;
+mod read_index;
 mod ring;
 mod seeds;
 mod sleeper;

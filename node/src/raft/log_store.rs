@@ -1,7 +1,7 @@
 //! openraft's log storage over the segmented log.
 //!
-//! The last entries are kept in memory, decoded, for the followers and the state machine. For a follower that is
-//! further behind, entries are read from the disk, a bounded piece at a time.
+//! Entries stay in memory, decoded, until they are applied. By then the leader has sent them to every follower that
+//! keeps up. For the others, entries are read from the disk, a bounded piece at a time.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,14 +21,14 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
+use super::wire::Asker;
 use crate::storage::Position;
 use crate::storage::log::recent::Recent;
 use crate::storage::log::{Callback, Log, LogError, Record};
 use crate::storage::state::State;
 
-/// The encoded size of the entries that are kept in memory, where they take two or three times as much. A follower lags
-/// this far behind at full load, a tenth of a second. For a slower one, the page cache serves most reads.
-const RECENT_BYTES: u64 = 1 << 20;
+/// The most that is kept in memory, as encoded size. Decoded entries take two or three times as much.
+const RECENT_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
 
 /// Bytes read, or handed to a follower, at a time.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -93,6 +93,12 @@ impl LogStore {
         let next =
             |mut pieces: Pieces| async move { pieces.next().await.map(|next| next.map(|entry| (entry, pieces))) };
         Box::pin(stream::try_unfold(pieces, next))
+    }
+
+    /// This node as it asks for a read index. The term is that of the vote on the disk: the engine grants a vote or
+    /// acknowledges a leader only after that is saved.
+    pub(super) fn asker(&self) -> Option<Asker> {
+        Some(Asker { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {
@@ -290,7 +296,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let sizes: Vec<u64> = records.iter().map(|record| record.payload.len() as u64).collect();
         let done = move |result: Result<(), LogError>| callback.io_completed(result.map_err(io::Error::other));
         self.log.append(records, Box::new(done)).map_err(io::Error::other)?;
+        let applied = self.state.as_ref().and_then(|state| state.applied());
         let mut recent = self.recent.lock();
+        if let Some(applied) = applied {
+            recent.purge(applied.index);
+        }
         for (entry, size) in decoded.into_iter().zip(sizes) {
             recent.push(entry.log_id.index, entry, size);
         }
@@ -322,7 +332,7 @@ mod tests {
     use super::*;
     use crate::kv::ClusterOperation;
     use crate::raft::types::{Batch, NodeId};
-    use crate::storage::{Storage, StorageOptions};
+    use crate::storage::{Storage, StorageOptions, state};
 
     fn open(dir: &tempfile::TempDir) -> Storage {
         let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
@@ -364,6 +374,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn applied_entries_leave_the_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        let entries: Vec<_> = (0..3).map(|index| entry(1, index)).collect();
+        append(&mut store, entries[..2].to_vec()).await;
+        let first = state::Entry { position: position(entries[0].log_id), change: state::Change::Nothing };
+        storage.state().apply(&[first]).unwrap();
+        append(&mut store, entries[2..].to_vec()).await;
+        assert!(store.recent.lock().range(0, 3).is_none() && store.recent.lock().range(1, 3).is_some());
+        assert_eq!(store.try_get_log_entries(..).await.unwrap(), entries);
+    }
+
+    #[tokio::test]
     async fn a_stream_ends_as_soon_as_another_node_leads() {
         let dir = tempfile::tempdir().unwrap();
         let storage = open(&dir);
@@ -387,8 +411,8 @@ mod tests {
         append(&mut store, vec![entry(1, 0), entry(1, 1)]).await;
         let refused = store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap_err();
         assert!(refused.to_string().contains("not applied"), "{refused}");
-        let change = crate::storage::state::Change::Nothing;
-        let applied = crate::storage::state::Entry { position: Position { term: 1, index: 0 }, change };
+        let change = state::Change::Nothing;
+        let applied = state::Entry { position: Position { term: 1, index: 0 }, change };
         storage.state().apply(&[applied]).unwrap();
         assert_eq!(storage.state().persisted_position(), None);
         store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap();

@@ -60,7 +60,7 @@ struct Turn {
 }
 
 /// The leader's state when a round begins.
-struct Leader {
+pub(super) struct Leader {
     vote: Vote,
     /// Covers all writes that were acknowledged by then.
     committed: LogId,
@@ -102,7 +102,7 @@ impl Majority {
 impl Leader {
     /// Fails unless this node leads and has committed an entry in its own term. Before that, it may not know all
     /// entries that earlier leaders committed.
-    async fn of(me: NodeId, raft: &Raft) -> Result<Self, Refusal> {
+    pub(super) async fn of(me: NodeId, raft: &Raft) -> Result<Self, Refusal> {
         let look = raft.with_raft_state(move |state| {
             let vote = *state.vote_ref();
             let voted_for = vote.leader_id.voted_for;
@@ -117,6 +117,12 @@ impl Leader {
             }
         });
         look.await.map_err(|_| Refusal::NotLeader(None))?.map_err(Refusal::NotLeader)
+    }
+
+    /// The read index, if this leader and one other node are a majority, and that node was in this leader's term.
+    pub(super) fn confirmed_by(&self, other: NodeId, term: u64) -> Option<u64> {
+        let both = BTreeSet::from([self.vote.leader_id.voted_for, other]);
+        (term == self.vote.leader_id.term && self.is_majority(&both)).then_some(self.committed.index)
     }
 
     /// Whether these nodes are a majority of every set of voters.
@@ -210,6 +216,16 @@ mod tests {
         let joint = leader([nodes([1, 2, 3]), nodes([1, 4, 5])]);
         assert!(!joint.is_majority(&nodes([1, 2, 3])) && !joint.is_majority(&nodes([1, 4, 5])));
         assert!(joint.is_majority(&nodes([1, 2, 4])));
+    }
+
+    #[test]
+    fn an_asker_confirms_only_as_the_last_vote_of_a_majority() {
+        let (three, other) = (leader([nodes([0, 1, 2])]), NodeId(Uuid::from_u128(1)));
+        assert_eq!(three.confirmed_by(other, 1), Some(9));
+        assert_eq!(three.confirmed_by(other, 2), None, "it may have elected another leader");
+        assert_eq!(three.confirmed_by(NodeId(Uuid::from_u128(8)), 1), None, "a learner");
+        assert_eq!(leader([nodes([0, 1, 2, 3, 4])]).confirmed_by(other, 1), None);
+        assert_eq!(leader([nodes([0, 1, 2]), nodes([0, 2, 3])]).confirmed_by(other, 1), None, "it is being replaced");
     }
 
     const MS: Duration = Duration::from_millis(1);

@@ -184,7 +184,7 @@ impl Replication {
         let disk = state_machine::DiskGuard { log: storage.log().clone(), waits: waits_for_space.clone() };
         let machine = state_machine::StateMachine::new(storage.state().clone(), disk);
         let config = Arc::new(engine::config(&options)?);
-        let raft = Raft::new(NodeId(options.id), config, network, log_store, machine).await;
+        let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
         let raft = raft.map_err(StartError::engine)?;
         waits_for_space.store(true, Ordering::Relaxed);
         // The engine answers this once it has read the disk. From then on the membership is known.
@@ -220,7 +220,7 @@ impl Replication {
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
-        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone());
+        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), log_store);
         let leases = Leases {
             view: view.clone(),
             calls: calls.clone(),

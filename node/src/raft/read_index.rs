@@ -3,20 +3,25 @@
 //! A read index is the commit index of a leader that a majority has confirmed since it was asked. It covers every write
 //! that was acknowledged before that (Ongaro's dissertation, section 6.4). All readers of a node share one request to
 //! the leader, and all requests share one round to the voters. A retry always asks for a new index.
+//!
+//! Among three voters, a follower's read needs no round. Its request names its term, and so confirms the leader: the
+//! two are a majority, and neither had supported a later leader when the read began.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::majority::Majority;
+use super::log_store::LogStore;
+use super::majority::{Leader, Majority};
 use super::rounds::{Question, Rounds, question};
 use super::types::NodeId;
 use super::view::ClusterView;
-use super::wire::{Answer, Call, Calls, Refusal};
+use super::wire::{Answer, Asker, Call, Calls, Refusal};
 use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
@@ -55,11 +60,11 @@ struct Proof {
 }
 
 impl ReadIndex {
-    pub(super) fn start(view: Arc<ClusterView>, peers: Peers, calls: Calls) -> Self {
+    pub(super) fn start(view: Arc<ClusterView>, peers: Peers, calls: Calls, log: LogStore) -> Self {
         let ((point, points), (here, asked_here)) = (question(), question());
         let this = Self { point, here: here.clone(), proof: Arc::default() };
         tokio::spawn(confirm(Majority::new(NodeId(view.me()), view.raft.clone(), peers), asked_here));
-        tokio::spawn(find(view, calls, here, points));
+        tokio::spawn(find(view, calls, log, here, points));
         this
     }
 
@@ -71,6 +76,25 @@ impl ReadIndex {
     /// A read index of this node, which must lead.
     pub(crate) async fn confirm_here(&self) -> Result<u64, Refusal> {
         self.here.ask().await
+    }
+
+    /// The same for the readers of another node.
+    pub(super) async fn confirm_for(
+        &self,
+        view: &ClusterView,
+        from: Uuid,
+        asker: Option<Asker>,
+    ) -> Result<u64, Refusal> {
+        if let Some(asker) = asker
+            && let Some(index) = Leader::of(NodeId(view.me()), &view.raft).await?.confirmed_by(NodeId(from), asker.term)
+        {
+            if asker.applied < index {
+                // The readers will wait for the commit index. This starts a round, which sends it at once.
+                let _: Option<_> = self.confirm_here().now_or_never();
+            }
+            return Ok(index);
+        }
+        self.confirm_here().await
     }
 
     /// Notes that a point has been applied here.
@@ -140,20 +164,22 @@ async fn confirm(mut majority: Majority, mut rounds: Rounds<u64>) {
 }
 
 /// Asks the leader for a read index, once for all readers that wait.
-async fn find(view: Arc<ClusterView>, calls: Calls, here: Question<u64>, mut rounds: Rounds<Point>) {
+async fn find(view: Arc<ClusterView>, calls: Calls, log: LogStore, here: Question<u64>, mut rounds: Rounds<Point>) {
     while let Some(round) = rounds.next().await {
         let asked = Uptime::now();
-        let index = timeout(ROUND, ask(&view, &calls, &here)).await.unwrap_or(Err(Refusal::NoMajority));
+        let index = timeout(ROUND, ask(&view, &calls, &log, &here)).await.unwrap_or(Err(Refusal::NoMajority));
         round.end(&index.map(|index| Point { index, asked }));
     }
 }
 
-async fn ask(view: &ClusterView, calls: &Calls, here: &Question<u64>) -> Result<u64, Refusal> {
+async fn ask(view: &ClusterView, calls: &Calls, log: &LogStore, here: &Question<u64>) -> Result<u64, Refusal> {
     let leader = view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
     if leader == view.me() {
         return here.ask().await;
     }
-    match call_leader(view, calls, leader, Call::ReadIndex, ROUND).await? {
+    // A disk that may be an old copy may have lost a vote.
+    let asker = log.asker().filter(|_| view.may_vote());
+    match call_leader(view, calls, leader, Call::ReadIndex(asker), ROUND).await? {
         Answer::ReadIndex(result) => result,
         _ => Err(Refusal::NotLeader(None)),
     }

@@ -148,7 +148,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.state.progress().borrow().applied.map(log_id);
+        let applied = self.state.applied().map(log_id);
         let membership = self.state.membership().map_err(io::Error::other)?;
         Ok((applied, decode_membership(membership.as_deref())?))
     }
@@ -204,7 +204,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// A snapshot of the present state; `None` if nothing was applied yet. Writes nothing, because openraft calls this
     /// at each start, also on a full disk.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        if self.state.progress().borrow().applied.is_none() {
+        if self.state.applied().is_none() {
             return Ok(None);
         }
         self.snapshot().await.map(Some)
@@ -265,10 +265,10 @@ mod tests {
             applied = &mut applying => panic!("applied without space: {applied:?}"),
             () = tokio::time::sleep(Duration::from_secs(60)) => {}
         }
-        assert_eq!(storage.state().progress().borrow().applied, None);
+        assert_eq!(storage.state().applied(), None);
         disk.waits.store(false, Ordering::Relaxed);
         applying.await.unwrap();
-        assert_eq!(storage.state().progress().borrow().applied.map(|applied| applied.index), Some(0));
+        assert_eq!(storage.state().applied().map(|applied| applied.index), Some(0));
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //! be sent.
 
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use super::leases::{LeaseCall, LeaseTime};
@@ -32,8 +32,8 @@ pub(crate) enum Call {
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// A message of the bully election, encoded by the cluster library.
     Election(Vec<u8>),
-    /// Asks the leader for a read index.
-    ReadIndex,
+    /// Asks the leader for a read index. Releases up to 3.2 send nothing behind the variant, and ignore what is there.
+    ReadIndex(#[serde(deserialize_with = "if_present")] Option<Asker>),
     /// Writes that are forwarded to the leader. Each has an idempotency key.
     Write(Vec<Write>),
     /// A membership request for the leader.
@@ -63,7 +63,7 @@ impl Request for Call {
             Self::Vote(_)
             | Self::PreVote(_)
             | Self::Election(_)
-            | Self::ReadIndex
+            | Self::ReadIndex(_)
             | Self::Ping
             | Self::Recall
             | Self::Lease(_) => true,
@@ -78,6 +78,19 @@ impl Request for Call {
             _ => 0,
         }
     }
+}
+
+/// A node that asks for a read index, as it was after its readers had arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Asker {
+    /// The term of its vote. It has supported no leader of a later one.
+    pub(crate) term: u64,
+    /// The index of the last entry that it has applied.
+    pub(crate) applied: u64,
+}
+
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Asker>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 /// A voter's report of its own disk.
@@ -184,4 +197,18 @@ pub enum AdminRefusal {
     /// It has begun, and did not end in time.
     #[error("{0}")]
     Timeout(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_indices_work_with_nodes_of_3_2() {
+        assert!(matches!(postcard::from_bytes(&[4]), Ok(Call::ReadIndex(None))));
+        let asker = Asker { term: 7, applied: 9 };
+        let sent = postcard::to_stdvec(&Call::ReadIndex(Some(asker))).unwrap();
+        assert_eq!(postcard::from_bytes(&sent), Ok(4_u8), "an older node reads only the variant");
+        assert!(matches!(postcard::from_bytes(&sent), Ok(Call::ReadIndex(Some(read))) if read == asker));
+    }
 }

@@ -68,7 +68,7 @@ impl std::fmt::Debug for Guard {
 /// How far a disk has come, in a life with this stamp.
 pub(in crate::raft) fn held(storage: &Storage, stamp: u64) -> Mark {
     let last = storage.log().bounds().last.map_or(0, |last| last.index);
-    let applied = storage.state().progress().borrow().applied.map_or(0, |applied| applied.index);
+    let applied = storage.state().applied().map_or(0, |applied| applied.index);
     Mark { stamp, term: term(storage), index: last.max(applied) }
 }
 
