@@ -21,6 +21,7 @@ use muster_e2e::drive::usage;
 use muster_e2e::etcd::{self, Etcd, connect, prefix, put, range, revision};
 use muster_etcd::messages::*;
 use muster_etcd::{Client, Method};
+use prost::Message;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -29,7 +30,6 @@ const CLIENTS: usize = 64;
 /// Each client has 150 keys of its own.
 const KEYS: usize = 150;
 const VALUE: Bytes = Bytes::from_static(&[b'x'; 256]);
-const WATCHES: usize = 100;
 const LISTED: usize = 100_000;
 
 /// Compares Muster with etcd over gRPC.
@@ -51,6 +51,10 @@ struct Options {
     #[arg(long, default_values = ["1", "64"], value_parser = clap::value_parser!(u8).range(1..=64))]
     connections: Vec<u8>,
 
+    /// Watches in the scenario `events`
+    #[arg(long, default_value = "100")]
+    watches: usize,
+
     /// The program etcd [default: that of `e2e/programs/install`]
     #[arg(long, env = "ETCD")]
     etcd: Option<PathBuf>,
@@ -70,7 +74,7 @@ enum Scenario {
     Update,
     /// The time from sending a put to its event, with one client
     Watch,
-    /// Events of 100 watches on all keys, while 64 clients put
+    /// Events of many watches on all keys, while 64 clients put
     Events,
     /// 100,000 keys of 1 KB in pages of 500
     List,
@@ -111,7 +115,9 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
             let (before, (clients, revisions)) = (used(), &mut stores[side]);
             let (figure, count) = match scenario {
                 Scenario::Watch => delay(&clients[0]).await,
-                Scenario::Events => events(clients, revisions, Duration::from_secs(options.seconds)).await,
+                Scenario::Events => {
+                    events(clients, revisions, options.watches, Duration::from_secs(options.seconds)).await
+                }
                 Scenario::List => list(&clients[0]).await,
                 _ => load(clients, revisions, scenario, Duration::from_secs(options.seconds)).await,
             };
@@ -123,7 +129,7 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
     let ratio = median(&mut ratios);
     let (name, unit) = match scenario {
         Scenario::Watch => ("put to event, median".to_owned(), " µs"),
-        Scenario::Events => (format!("events of {WATCHES} watches"), "/s"),
+        Scenario::Events => (format!("events of {} watches", options.watches), "/s"),
         Scenario::List => ("listing".to_owned(), " ms"),
         _ => (format!("{scenario:?}, connections: {connections}").to_lowercase(), "/s"),
     };
@@ -131,7 +137,7 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
         (figures.each_mut().map(|all| median(all)), costs.each_mut().map(|all| median(all)));
     let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
     println!(
-        "| {name} | {muster:.0}{unit} | {other:.0}{unit} | {ratio:.2} ({lowest:.2} to {highest:.2}) | {own_cost:.1} µs | {other_cost:.1} µs |"
+        "| {name} | {muster:.0}{unit} | {other:.0}{unit} | {ratio:.2} ({lowest:.2} to {highest:.2}) | {own_cost:.2} µs | {other_cost:.2} µs |"
     );
     if scenario == Scenario::List {
         let peak = |pids: &Vec<u32>| {
@@ -214,12 +220,12 @@ async fn delay(client: &Client) -> (f64, usize) {
 }
 
 /// Returns the events per second, and their number. The time runs until every watch has received every put.
-async fn events(clients: &[Client], revisions: &mut [i64], time: Duration) -> (f64, usize) {
+async fn events(clients: &[Client], revisions: &mut [i64], watches: usize, time: Duration) -> (f64, usize) {
     let (client, RangeRequest { key: start, range_end, .. }) = (&clients[0], prefix("/registry/pods/"));
     let create_request = Some(WatchCreateRequest { key: start, range_end, ..Default::default() });
     let (create, mut stream) =
         (WatchRequest { create_request, ..Default::default() }, client.open(Method::Watch).await.unwrap());
-    for _ in 0..WATCHES {
+    for _ in 0..watches {
         stream.send(&create).await;
         assert!(stream.next::<WatchResponse>().await.unwrap().unwrap().created);
     }
@@ -232,16 +238,23 @@ async fn events(clients: &[Client], revisions: &mut [i64], time: Duration) -> (f
     };
     let read = async {
         let (mut events, mut ended) = (0, 0);
-        while ended < WATCHES {
-            let response = stream.next::<WatchResponse>().await.unwrap().unwrap();
+        while ended < watches {
+            let response = RawEvents::decode(stream.next_bytes().await.unwrap().unwrap()).unwrap();
             events += response.events.len();
-            ended += response.events.iter().filter(|event| event.kv.as_ref().unwrap().value.is_empty()).count();
+            ended += response.events.iter().filter(|event| event.len() < VALUE.len()).count();
         }
         events
     };
     let (puts, events) = tokio::join!(write, read);
-    assert_eq!(events, puts * WATCHES);
+    assert_eq!(events, puts * watches);
     (events as f64 / began.elapsed().as_secs_f64(), events)
+}
+
+/// The events of a `WatchResponse`. Decoding them would take the client longer than sending them takes a server.
+#[derive(Message)]
+struct RawEvents {
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    events: Vec<Bytes>,
 }
 
 /// Returns the milliseconds of the whole listing, and the number of pages.

@@ -93,6 +93,11 @@ impl Stream {
     /// # Errors
     /// Like [`Client::call`].
     pub async fn next<R: Message>(&mut self) -> Result<Option<R>, Status> {
+        self.next_bytes().await?.map(grpc::decode).transpose()
+    }
+
+    /// Like [`Self::next`], but leaves the response encoded.
+    pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Status> {
         let responses = match &mut self.responses {
             Some(responses) => responses,
             None => {
@@ -104,7 +109,7 @@ impl Stream {
             }
         };
         match responses.next(|_| Ok(())).await? {
-            Some(bytes) => grpc::decode(bytes).map(Some),
+            Some(bytes) => Ok(Some(bytes)),
             None => match grpc::read_status(&responses.trailers().await?) {
                 Some(result) => result.map(|()| None),
                 None => Err(Status::new(Code::Unavailable, "the response ended without a gRPC status")),

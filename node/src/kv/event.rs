@@ -38,6 +38,8 @@ pub struct Event {
     pub current: Option<Versioned>,
     /// The key before; `None`: it was created.
     pub previous: Option<Versioned>,
-    /// The event as watches send it, without and with `previous`. The first watch encodes it for all others.
-    pub encoded: [OnceLock<Bytes>; 2],
+    /// The event as `/watch` sends it, without and with `previous`. The first watch encodes it for all others.
+    pub as_text: [OnceLock<Bytes>; 2],
+    /// The same for gRPC.
+    pub as_protobuf: [OnceLock<Bytes>; 2],
 }

@@ -37,6 +37,8 @@ const ROUND: Duration = Duration::from_millis(2);
 const RECENT_BYTES: usize = 1 << 20;
 /// A watch takes about 64 KiB of them at a time.
 const BATCH_BYTES: usize = 64 << 10;
+/// Eight older pieces are shared too. Watches that have fallen behind together, or resume after a failover, need the same.
+const OLDER: usize = 8;
 /// Watches that read the disk at a time. The others wait, so that thousands of them do not start a thread each. The
 /// dispatcher does not wait.
 const READERS: usize = 2;
@@ -61,6 +63,8 @@ struct Table {
     /// They end at the position.
     recent: VecDeque<Arc<Piece>>,
     recent_bytes: usize,
+    /// The last pieces that watches have read themselves, with the keys of those watches.
+    older: VecDeque<(Keys, Arc<Piece>)>,
 }
 
 #[derive(Debug)]
@@ -157,6 +161,19 @@ impl Watches {
         Cursor::at(self.state.progress().borrow().revision + 1)
     }
 
+    /// A piece that contains `next`, for a watch that is behind the recent ones.
+    async fn read_older(&self, keys: Keys, next: Bookmark) -> Result<Arc<Piece>, ReadError> {
+        let _turn = self.readers.acquire().await;
+        if let Some(piece) = self.table.lock().older_from(&keys, next.at) {
+            return Ok(piece);
+        }
+        let piece = Arc::new(self.read(&keys, next).await?);
+        let older = &mut self.table.lock().older;
+        older.truncate(OLDER - 1);
+        older.push_front((keys, piece.clone()));
+        Ok(piece)
+    }
+
     async fn read(&self, keys: &Keys, from: Bookmark) -> Result<Piece, ReadError> {
         if self.state.has_in_memory(from.at.revision) {
             return self.state.events(keys, from);
@@ -194,7 +211,7 @@ impl Table {
     /// Moves the position without a look at the events. The idle watches must read them by themselves.
     fn restart(&mut self, position: Cursor) {
         self.slots.values_mut().filter(|slot| slot.is_idle).for_each(|slot| slot.wake(self.position));
-        (self.idle, self.recent, self.recent_bytes) = Default::default();
+        (self.idle, self.recent, self.recent_bytes, self.older) = Default::default();
         self.position = position.into();
     }
 
@@ -220,6 +237,11 @@ impl Table {
             bytes - piece.bytes < BATCH_BYTES
         };
         self.recent.range(first..).take_while(fits).cloned().collect()
+    }
+
+    fn older_from(&self, keys: &Keys, next: Cursor) -> Option<Arc<Piece>> {
+        let fits = |(of, piece): &&(Keys, Arc<Piece>)| of == keys && (piece.from.at..piece.to.at).contains(&next);
+        self.older.iter().find(fits).map(|(_, piece)| piece.clone())
     }
 }
 
@@ -267,11 +289,8 @@ impl Watcher {
         if pieces.is_empty() {
             let (watches, keys) = (self.watches.clone(), self.keys.clone());
             // In a task of its own, because a caller that stops polling must not keep its turn.
-            let read = AbortOnDropHandle::new(tokio::spawn(async move {
-                let _turn = watches.readers.acquire().await;
-                watches.read(&keys, next).await
-            }));
-            pieces.push(Arc::new(read.await.map_err(|error| ReadError::Storage(error.to_string()))??));
+            let read = AbortOnDropHandle::new(tokio::spawn(async move { watches.read_older(keys, next).await }));
+            pieces.push(read.await.map_err(|error| ReadError::Storage(error.to_string()))??);
         }
         let mut events = Vec::from_iter(self.held.take());
         for piece in pieces {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use muster_etcd::json::{self, Json};
-use muster_etcd::messages::{KeyValue, RangeResponse};
+use muster_etcd::messages::{Event, KeyValue, RangeResponse, WatchResponse};
 use muster_etcd::{Code, Message, Status, grpc};
 
 /// Responses of more than 4 KiB count against a budget until they are read. The number of calls bounds the others.
@@ -42,6 +42,33 @@ impl Codec {
         match self {
             Self::Grpc => grpc::frame(response),
             Self::Json => [b"{\"result\":", &response.to_json()[..], b"}\n"].concat().into(),
+        }
+    }
+
+    /// An event for [`Self::encode_events`].
+    pub(super) fn encode_event(self, event: Event) -> Bytes {
+        match self {
+            Self::Grpc => prost::Message::encode_to_vec(&WatchResponse { events: vec![event], ..Default::default() }),
+            Self::Json => event.to_json(),
+        }
+        .into()
+    }
+
+    /// A response of a watch. `head` has all of its fields except the events.
+    pub(super) fn encode_events(self, head: &WatchResponse, events: &[Bytes]) -> Bytes {
+        match self {
+            _ if events.is_empty() => self.encode_item(head),
+            Self::Grpc => {
+                let head = prost::Message::encode_to_vec(head);
+                let prefix = grpc::prefix((head.len() + events.iter().map(Bytes::len).sum::<usize>()) as u32);
+                let parts = [&prefix[..], &head].into_iter().chain(events.iter().map(|event| &event[..]));
+                Vec::from_iter(parts).concat().into()
+            }
+            Self::Json => {
+                let mut head = head.to_json();
+                head.pop();
+                [b"{\"result\":", &head[..], b",\"events\":[", &events.join(&b','), b"]}}\n"].concat().into()
+            }
         }
     }
 

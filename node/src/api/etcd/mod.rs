@@ -194,9 +194,8 @@ async fn admit<R>(
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
         (_, Requests::Many(requests)) => lease::keep_alive(call, requests),
         (Method::Range, Requests::One(request)) => range::range(&call, codec.decode(request)?).await?,
-        (Method::Put, Requests::One(request)) => call.one(&kv::put(&call, codec.decode(request)?).await?)?,
-        (Method::Txn, Requests::One(request)) => call.one(&kv::txn(&call, codec.decode(request)?).await?)?,
         // Boxed, because every call would pay for the size of these futures.
+        (Method::Put, Requests::One(request)) => call.one(&Box::pin(kv::put(&call, codec.decode(request)?)).await?)?,
         (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
     };
     Ok(match reply {
@@ -224,8 +223,9 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
     }
     use Method::*;
     match method {
-        Range | Put | Txn | Watch | LeaseKeepAlive => Err(unknown_method(method.grpc_path())),
+        Range | Put | Watch | LeaseKeepAlive => Err(unknown_method(method.grpc_path())),
         RangeStream => streaming!(range::stream),
+        Txn => unary!(kv::txn),
         DeleteRange => unary!(kv::delete),
         Compact => unary!(kv::compact),
         LeaseGrant => unary!(lease::grant),
@@ -342,11 +342,16 @@ impl Call {
     }
 
     fn many<M: Message>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
-        let (app, codec) = (self.app.clone(), self.codec);
-        let encode = move |response: Result<M, _>| {
-            app.events.counted_beyond(codec::SHORT, codec.encode_item(&response?)).map_err(|_| Status::OVERLOADED)
+        let codec = self.codec;
+        self.many_encoded(responses.map(move |response| Ok(codec.encode_item(&response?))))
+    }
+
+    fn many_encoded(&self, responses: impl Stream<Item = Result<Bytes, Status>> + 'static) -> Reply {
+        let app = self.app.clone();
+        let count = move |response: Result<_, Status>| {
+            app.events.counted_beyond(codec::SHORT, response?).map_err(|_| Status::OVERLOADED)
         };
-        Reply::Many(responses.map(encode).boxed_local())
+        Reply::Many(responses.map(count).boxed_local())
     }
 }
 

@@ -14,11 +14,10 @@ use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectA
 use muster_etcd::Status;
 use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
 use muster_listener::Reserved;
-use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::range::{key_value, keys};
-use super::{Call, LONGEST_WAIT, Messages, Reply};
+use super::{Call, Codec, LONGEST_WAIT, Messages, Reply};
 use crate::kv::keys::Span;
 use crate::kv::watch::Watcher;
 use crate::kv::{self, Keys, ReadError, Rejection};
@@ -32,11 +31,15 @@ const LOOK: Duration = Duration::from_millis(2);
 const FRAGMENT: usize = 3 << 19;
 /// 262,144 watches on a node take about 300 MB.
 const MOST_WATCHES: usize = 1 << 18;
+/// Bytes that a waiting event takes beside its encoding.
+const OVERHEAD: usize = 96;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
+/// Encoded events, each with its revision.
+type Events = Vec<(u64, Bytes)>;
 /// The events of whole revisions, and the revision up to which the watch is then complete.
-type Batch = Result<(Vec<Event>, u64), ReadError>;
+type Batch = Result<(Events, u64), ReadError>;
 
 struct Watches {
     call: Call,
@@ -44,7 +47,7 @@ struct Watches {
     open: BTreeMap<i64, Open>,
     batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch)>>>,
     next_id: i64,
-    ready: VecDeque<WatchResponse>,
+    ready: VecDeque<Bytes>,
     /// The highest revision of an event that was sent.
     sent: u64,
     /// A request for progress: the store's revision at that time, and the end of the wait.
@@ -76,11 +79,12 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         asked: None,
         next_progress: Instant::now() + PROGRESS,
     };
-    call.many(stream::try_unfold(Box::new(watches), async |mut watches| Ok(Some((watches.next().await?, watches)))))
+    let next = async |mut watches: Box<Watches>| Ok(Some((watches.next().await?, watches)));
+    call.many_encoded(stream::try_unfold(Box::new(watches), next))
 }
 
 impl Watches {
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
+    async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(response);
@@ -100,13 +104,21 @@ impl Watches {
         WatchResponse { header: self.call.header(revision), watch_id, ..WatchResponse::default() }
     }
 
+    fn send(&mut self, response: WatchResponse) {
+        self.send_with(&response, &[]);
+    }
+
+    fn send_with(&mut self, head: &WatchResponse, events: &[Bytes]) {
+        self.ready.push_back(self.call.codec.encode_events(head, events));
+    }
+
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         let revision = self.call.app.keyspace.revision();
         if let Some(create) = request.create_request {
             if let Err(cancel_reason) = Box::pin(self.create(create)).await? {
                 let refused =
                     WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(NO_WATCH, revision) };
-                self.ready.push_back(refused);
+                self.send(refused);
             }
         } else if let Some(cancel) = request.cancel_request {
             self.cancel(self.response(cancel.watch_id, revision));
@@ -122,25 +134,22 @@ impl Watches {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
-        let keyspace = &self.call.app.keyspace;
-        let watcher =
-            match keyspace.watch(keys.clone(), (start > 0).then_some(start), keyspace.own_writes(), LONGEST_WAIT).await
-            {
-                Ok(watcher) => watcher,
-                Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
-                    self.ready.push_back(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
-                    self.ready.push_back(WatchResponse {
-                        canceled: true,
-                        compact_revision: oldest as i64,
-                        ..self.response(id, 0)
-                    });
-                    return Ok(Ok(()));
-                }
-                Err(error) => return Err(error.into()),
-            };
+        let keyspace = self.call.app.keyspace.clone();
+        let watcher = match keyspace
+            .watch(keys.clone(), (start > 0).then_some(start), keyspace.own_writes(), LONGEST_WAIT)
+            .await
+        {
+            Ok(watcher) => watcher,
+            Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
+                self.send(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
+                self.send(WatchResponse { canceled: true, compact_revision: oldest as i64, ..self.response(id, 0) });
+                return Ok(Ok(()));
+            }
+            Err(error) => return Err(error.into()),
+        };
         // A client that gave no start resumes from this revision.
         let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
-        self.ready.push_back(WatchResponse { created: true, ..self.response(id, revision) });
+        self.send(WatchResponse { created: true, ..self.response(id, revision) });
         let (cancel, registration) = AbortHandle::new_pair();
         let (progress, is_quiet) = (Box::new(watcher.gauge()), request.progress_notify.then_some(true));
         self.open.insert(id, Open { keys, start, fragments: request.fragment, is_quiet, progress, cancel });
@@ -190,7 +199,7 @@ impl Watches {
     fn cancel(&mut self, last: WatchResponse) {
         if let Some(open) = self.open.remove(&last.watch_id) {
             open.cancel.abort();
-            self.ready.push_back(WatchResponse { canceled: true, ..last });
+            self.send(WatchResponse { canceled: true, ..last });
         }
     }
 
@@ -210,17 +219,16 @@ impl Watches {
         };
         open.is_quiet = open.is_quiet.and(Some(false));
         let limit = if open.fragments { FRAGMENT } else { usize::MAX };
-        self.sent = self.sent.max(events.last().map_or(0, revision_of));
-        let (mut response, mut bytes) = (self.response(id, revision), 0);
-        for event in events {
-            if bytes > 0 && bytes + event.encoded_len() > limit {
-                let events = std::mem::take(&mut response.events);
-                self.ready.push_back(WatchResponse { events, fragment: true, ..response.clone() });
+        self.sent = self.sent.max(events.last().map_or(0, |(revision, _)| *revision));
+        let (head, mut fragment, mut bytes) = (self.response(id, revision), Vec::with_capacity(events.len()), 0);
+        for (_, event) in events {
+            if bytes > 0 && bytes + event.len() > limit {
+                self.send_with(&WatchResponse { fragment: true, ..head.clone() }, &std::mem::take(&mut fragment));
                 bytes = 0;
             }
-            bytes += response.events.push_mut(event).encoded_len();
+            bytes += fragment.push_mut(event).len();
         }
-        self.ready.push_back(response);
+        self.send_with(&head, &fragment);
         Ok(())
     }
 
@@ -234,7 +242,7 @@ impl Watches {
             }
         }
         for (id, progress) in due {
-            self.ready.push_back(self.response(id, progress));
+            self.send(self.response(id, progress));
         }
     }
 
@@ -245,7 +253,7 @@ impl Watches {
         let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
         let is_answered = common >= least && !self.open.is_empty();
         if is_answered {
-            self.ready.push_back(self.response(NO_WATCH, common));
+            self.send(self.response(NO_WATCH, common));
         }
         if is_answered || least > latest || self.open.is_empty() || Instant::now() >= until {
             self.asked = None;
@@ -261,7 +269,7 @@ struct Source {
     wanted: [bool; 2],
     previous: bool,
     /// Events of a revision that is not complete yet.
-    held: Vec<Event>,
+    held: Events,
     /// Their share of the memory for watches.
     reserved: Vec<Reserved>,
 }
@@ -271,15 +279,15 @@ impl Source {
         loop {
             let (events, before) = (self.watcher.next().await?, self.held.len());
             let wanted = events.iter().filter(|event| self.wanted[usize::from(event.current.is_none())]);
-            self.held.extend(wanted.map(|event| message(event, self.previous)));
+            self.held.extend(wanted.map(|event| (event.at.revision, encoded(self.call.codec, event, self.previous))));
             let progress = self.watcher.progress();
-            let complete = self.held.partition_point(|event| revision_of(event) <= progress);
+            let complete = self.held.partition_point(|(revision, _)| *revision <= progress);
             if complete > 0 {
                 let rest = self.held.split_off(complete);
                 self.reserved.clear();
                 return Ok((std::mem::replace(&mut self.held, rest), progress));
             }
-            let bytes = self.held[before..].iter().map(|event| size_of::<Event>() + event.encoded_len()).sum();
+            let bytes = self.held[before..].iter().map(|(_, event)| OVERHEAD + event.len()).sum();
             // A revision may be too large for the memory of watches. This error makes the client read the keys again.
             self.reserved
                 .push(self.call.app.events.reserve(bytes).map_err(|_| Rejection::Compacted { oldest: progress + 2 })?);
@@ -287,19 +295,21 @@ impl Source {
     }
 }
 
+/// An event as a response carries it. All watches over gRPC share it.
+fn encoded(codec: Codec, event: &kv::Event, previous: bool) -> Bytes {
+    let encode = || codec.encode_event(message(event, previous));
+    match codec {
+        Codec::Grpc => event.as_protobuf[usize::from(previous)].get_or_init(encode).clone(),
+        Codec::Json => encode(),
+    }
+}
+
 fn message(event: &kv::Event, previous: bool) -> Event {
+    let key = event.key.clone();
     let (kind, kv) = match event.current.clone() {
-        Some(current) => (EventType::PUT, key_value(event.key.clone(), current)),
-        None => {
-            // The key is a slice of the history, which has the deleted value too.
-            let key = Bytes::copy_from_slice(&event.key);
-            (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() })
-        }
+        Some(current) => (EventType::PUT, key_value(key, current)),
+        None => (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() }),
     };
     let prev_kv = event.previous.clone().filter(|_| previous).map(|found| key_value(event.key.clone(), found));
     Event { kind, kv: Some(kv), prev_kv }
-}
-
-fn revision_of(event: &Event) -> u64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision as u64)
 }

@@ -246,7 +246,7 @@ fn to_json(event: &Event, previous: bool) -> json::Event {
 
 /// The lines `event` and `data` of an event. All watches share them.
 fn encoded<'a>(app: &AppState, event: &'a Event, previous: bool) -> Result<&'a Bytes, ApiError> {
-    let shared = &event.encoded[usize::from(previous)];
+    let shared = &event.as_text[usize::from(previous)];
     if let Some(lines) = shared.get() {
         return Ok(lines);
     }

@@ -76,7 +76,8 @@ impl<'a> Record<'a> {
             key: bytes.slice_ref(self.key),
             current: if self.is_delete { None } else { Some(parse(self.row)?) },
             previous: if self.previous.is_empty() { None } else { Some(parse(self.previous)?) },
-            encoded: Default::default(),
+            as_text: Default::default(),
+            as_protobuf: Default::default(),
         })
     }
 }

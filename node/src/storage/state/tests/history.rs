@@ -3,6 +3,7 @@
 use muster_client::api::txn::Relation;
 
 use super::*;
+use crate::kv::watch::Watches;
 use crate::kv::{Compare, Cursor, Field, Rejection, Txn};
 
 fn fill(state: &State, index: u64, count: usize, value: &str) {
@@ -108,4 +109,19 @@ fn a_damaged_history_is_reported() {
     let state = open(&dir);
     assert!(matches!(state.events(&Keys::ALL, Cursor::at(2).into()), Err(ReadError::Storage(_))));
     assert_eq!(keys(&state, &everything()).len(), 300, "the latest keys need no history");
+}
+
+#[tokio::test]
+async fn watches_of_the_same_keys_share_old_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = Arc::new(with_history(&dir));
+    fill(&state, 1, 10, "v");
+    let watches = Arc::new(Watches::new(state));
+    let one = Keys::One("p/000000".into());
+    let [mut narrow, mut first, mut later] =
+        [(one, 2), (Keys::ALL, 2), (Keys::ALL, 3)].map(|(keys, from)| watches.watch(keys, from));
+    assert_eq!(narrow.next().await.unwrap().len(), 1);
+    let (first, later) = (first.next().await.unwrap(), later.next().await.unwrap());
+    assert_eq!((first[0].at.revision, later[0].at.revision), (2, 3));
+    assert!(Arc::ptr_eq(&first[1], &later[0]));
 }

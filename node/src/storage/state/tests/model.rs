@@ -286,7 +286,14 @@ impl Model {
         let previous = store.remove(key);
         store.extend(current.clone().map(|current| (key.clone(), current)));
         let at = Cursor { revision: self.revision + 1, nth: events.len() as u64 };
-        events.push(Event { at, key: key.clone(), current, previous, encoded: Default::default() });
+        events.push(Event {
+            at,
+            key: key.clone(),
+            current,
+            previous,
+            as_text: Default::default(),
+            as_protobuf: Default::default(),
+        });
     }
 
     fn finish(&mut self) -> u64 {
