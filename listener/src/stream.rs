@@ -1,6 +1,6 @@
 //! A client's connection, which tells the watch how the client gets on.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -20,13 +20,21 @@ pub(crate) struct WatchedStream {
     first: Vec<u8>,
     /// Only for HTTP/2.
     renamer: Option<Renamer>,
+    has_written: bool,
     pub(crate) peer: Rc<Peer>,
     pub(crate) progress: Rc<Progress>,
 }
 
 impl WatchedStream {
     pub(crate) fn new(stream: Socket, peer: Peer, progress: Rc<Progress>) -> Self {
-        Self { stream: Some(stream), first: Vec::new(), renamer: None, peer: Rc::new(peer), progress }
+        Self {
+            stream: Some(stream),
+            first: Vec::new(),
+            renamer: None,
+            has_written: false,
+            peer: Rc::new(peer),
+            progress,
+        }
     }
 
     /// Whether the client begins with the preface of HTTP/2.
@@ -37,6 +45,17 @@ impl WatchedStream {
         // The preface has 24 bytes.
         self.renamer = (&first == b"PRI").then(|| Renamer::after(24 - first.len()));
         Ok(self.renamer.is_some())
+    }
+
+    /// Tells the watch the result of a write.
+    fn note(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.has_written = true;
+        match written {
+            Poll::Ready(Ok(1..)) => self.progress.wrote(),
+            Poll::Ready(Ok(0) | Err(_)) => {}
+            Poll::Pending => self.progress.blocked(),
+        }
+        written
     }
 
     fn stream(&mut self) -> io::Result<Pin<&mut Socket>> {
@@ -79,12 +98,26 @@ impl AsyncRead for WatchedStream {
 impl AsyncWrite for WatchedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = self.stream()?.poll_write(cx, bytes);
-        match written {
-            Poll::Ready(Ok(1..)) => self.progress.wrote(),
-            Poll::Ready(Ok(0) | Err(_)) => {}
-            Poll::Pending => self.progress.blocked(),
-        }
-        written
+        self.note(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = match slices {
+            // `send` costs less than `writev`.
+            [only] => self.stream()?.poll_write(cx, only),
+            _ => self.stream()?.poll_write_vectored(cx, slices),
+        };
+        self.note(written)
+    }
+
+    /// Lets h2 write the head and the data of a long frame together. h2 first asks before the stream has written
+    /// anything. If that answer were true, h2 would give every response above 256 bytes a system call of its own.
+    fn is_write_vectored(&self) -> bool {
+        self.has_written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
