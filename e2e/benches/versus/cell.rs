@@ -28,6 +28,9 @@ pub(crate) enum Cell {
     /// Reads of a member's own copy, over 64 connections.
     #[value(name = "local-64")]
     Local64,
+    /// Linearizable reads of a single client that uses the members in turn.
+    #[value(name = "linearizable-1")]
+    Linearizable1,
     /// Linearizable reads, over 64 connections.
     #[value(name = "linearizable-64")]
     Linearizable64,
@@ -41,13 +44,14 @@ pub(crate) enum Cell {
 
 impl Cell {
     /// The cells of the short load, in the order of the tables.
-    pub(crate) const SHORT: [Self; 7] = [
+    pub(crate) const SHORT: [Self; 8] = [
         Self::Write1,
         Self::Write1Leader,
         Self::Write64,
         Self::ClientWrite64,
         Self::Write256,
         Self::Local64,
+        Self::Linearizable1,
         Self::Linearizable64,
     ];
 
@@ -62,14 +66,14 @@ impl Cell {
             Self::Write1 | Self::Write1Leader | Self::Write64 | Self::Write256 | Self::Mixed64 => Operation::Write,
             Self::ClientWrite64 => Operation::ClientWrite,
             Self::Local64 => Operation::Local,
-            Self::Linearizable64 | Self::MixedReads64 => Operation::Linearizable,
+            Self::Linearizable1 | Self::Linearizable64 | Self::MixedReads64 => Operation::Linearizable,
         }
     }
 
     /// Number of concurrent requests.
     pub(crate) fn connections(self) -> usize {
         match self {
-            Self::Write1 | Self::Write1Leader => 1,
+            Self::Write1 | Self::Write1Leader | Self::Linearizable1 => 1,
             Self::Write256 => 256,
             _ => 64,
         }
@@ -89,6 +93,7 @@ impl Cell {
             Self::ClientWrite64 => "client library's writes, 64",
             Self::Write256 => "writes, 256 connections",
             Self::Local64 => "local reads, 64",
+            Self::Linearizable1 => "linearizable reads, 1",
             Self::Linearizable64 => "linearizable reads, 64",
             Self::Mixed64 => "writes among reads, 64",
             Self::MixedReads64 => "reads among writes, 64",
