@@ -8,7 +8,7 @@ use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, binaries, until};
 
 /// Limit for a node with 10,000 keys of 256 bytes that is idle after a load.
-const AT_REST: u64 = 40 << 20;
+const AT_REST: u64 = 35 << 20;
 const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
 
