@@ -47,7 +47,7 @@ impl WatchedStream {
         Ok(self.renamer.is_some())
     }
 
-    /// Tells the watch the result of a write.
+    /// Reports the result of a write to `progress`.
     fn note(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_written = true;
         match written {
@@ -114,8 +114,8 @@ impl AsyncWrite for WatchedStream {
         self.note(written)
     }
 
-    /// Lets h2 write the head and the data of a long frame together. h2 first asks before the stream has written
-    /// anything. If that answer were true, h2 would give every response above 256 bytes a system call of its own.
+    /// Lets h2 write the head and the data of a long frame together. h2 asks once at its start, and again for each write.
+    /// The first answer must be false, or each response above 256 bytes would get a system call of its own.
     fn is_write_vectored(&self) -> bool {
         self.has_written
     }

@@ -33,11 +33,11 @@ use crate::storage::state::{Bookmark, Piece, State};
 
 /// The dispatcher wakes watches at most every 2 ms. Under load, a watch then sends many events with one system call.
 const ROUND: Duration = Duration::from_millis(2);
-/// 1 MiB of recent events are shared. With their encoded forms they take about four times as much.
+/// 1 MiB of recent events are shared. With their encoded forms they take four to six times as much.
 const RECENT_BYTES: usize = 1 << 20;
 /// A watch takes about 64 KiB of them at a time.
 const BATCH_BYTES: usize = 64 << 10;
-/// Eight older pieces are shared too. Watches that have fallen behind together, or resume after a failover, need the same.
+/// Watches also share the last eight pieces that they have read themselves. After a failover, many need the same ones.
 const OLDER: usize = 8;
 /// Watches that read the disk at a time. The others wait, so that thousands of them do not start a thread each. The
 /// dispatcher does not wait.
@@ -168,9 +168,12 @@ impl Watches {
             return Ok(piece);
         }
         let piece = Arc::new(self.read(&keys, next).await?);
-        let older = &mut self.table.lock().older;
-        older.truncate(OLDER - 1);
-        older.push_front((keys, piece.clone()));
+        // A short piece would split the past events of another watch, and a long one would keep too much memory.
+        if piece.has_usual_size() {
+            let older = &mut self.table.lock().older;
+            older.truncate(OLDER - 1);
+            older.push_front((keys, piece.clone()));
+        }
         Ok(piece)
     }
 

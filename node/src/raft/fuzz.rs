@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::rollback;
 use super::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
-use super::wire::{AdminCall, Answer, Asker, Call, DiskReport, PeerRecord, Refusal};
+use super::wire::{AdminCall, Answer, Call, DiskReport, FollowerState, PeerRecord, Refusal};
 use crate::fuzz::same_again;
 use crate::kv::{Operation, Write};
 use crate::peers::frame::{self, FrameReader};
@@ -51,7 +51,7 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         framed(&Welcome::Granted),
         framed(&Welcome::NotReady("starting".to_owned())),
         framed(&Call::Ping),
-        framed(&Call::ReadIndex(Some(Asker { term: 3, applied: 300 }))),
+        framed(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
         framed(&Call::Election(vec![1, 2, 3])),
         framed(&Call::Admin(AdminCall::Leave(id))),
         framed(&Call::Report(DiskReport { mark: Default::default(), full: true })),

@@ -24,7 +24,7 @@ type Request = AppendEntriesRequest<TypeConfig>;
 #[derive(Debug, Default)]
 pub(super) struct Held {
     request: Option<(Request, Instant)>,
-    /// It outlives the request. Postponing a timer is free, but tokio makes a system call for a new one this short.
+    /// Reused between requests: postponing a timer is free, but a new timer of 1 ms costs a system call.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

@@ -82,7 +82,7 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
             let _: Result<_, _> = this.mailbox.try_send((from, message));
             Answer::Election
         }
-        Call::ReadIndex(asker) => Answer::ReadIndex(this.reads.confirm_for(&this.view, from, asker).await),
+        Call::ReadIndex(follower) => Answer::ReadIndex(this.reads.confirm_for(&this.view, from, follower).await),
         Call::Lease(call) => Answer::Lease(this.leases.answer(call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.leads() {

@@ -21,13 +21,13 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
-use super::wire::Asker;
+use super::wire::FollowerState;
 use crate::storage::Position;
 use crate::storage::log::recent::Recent;
 use crate::storage::log::{Callback, Log, LogError, Record};
 use crate::storage::state::State;
 
-/// The most that is kept in memory, as encoded size. Decoded entries take two or three times as much.
+/// The limit for entries in memory, by encoded size. Decoded entries take two or three times as much.
 const RECENT_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
 
 /// Bytes read, or handed to a follower, at a time.
@@ -95,10 +95,10 @@ impl LogStore {
         Box::pin(stream::try_unfold(pieces, next))
     }
 
-    /// This node as it asks for a read index. The term is that of the vote on the disk: the engine grants a vote or
-    /// acknowledges a leader only after that is saved.
-    pub(super) fn asker(&self) -> Option<Asker> {
-        Some(Asker { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
+    /// This node's state for a request of a read index. The saved vote suffices, because openraft saves a vote before it
+    /// grants it or acknowledges a leader.
+    pub(super) fn follower_state(&self) -> Option<FollowerState> {
+        Some(FollowerState { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {

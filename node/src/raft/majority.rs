@@ -15,7 +15,7 @@
 //! - Fix: a response must name its request, and confirm only that one.
 //!
 //! Each round here uses connections of its own, and counts only the responses to its own requests. The followers take
-//! these for heartbeats.
+//! these for heartbeats. [`Leader::confirmed_by`] says when a read index needs no round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_asker_confirms_only_as_the_last_vote_of_a_majority() {
+    fn a_request_confirms_only_if_it_completes_a_majority() {
         let (three, other) = (leader([nodes([0, 1, 2])]), NodeId(Uuid::from_u128(1)));
         assert_eq!(three.confirmed_by(other, 1), Some(9));
         assert_eq!(three.confirmed_by(other, 2), None, "it may have elected another leader");

@@ -4,8 +4,8 @@
 //! that was acknowledged before that (Ongaro's dissertation, section 6.4). All readers of a node share one request to
 //! the leader, and all requests share one round to the voters. A retry always asks for a new index.
 //!
-//! Among three voters, a follower's read needs no round. Its request names its term, and so confirms the leader: the
-//! two are a majority, and neither had supported a later leader when the read began.
+//! With up to three voters, a follower's read needs no round. Its request carries its term. If that is the leader's term,
+//! the two are a majority that knew no later leader when the read began.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use super::majority::{Leader, Majority};
 use super::rounds::{Question, Rounds, question};
 use super::types::NodeId;
 use super::view::ClusterView;
-use super::wire::{Answer, Asker, Call, Calls, Refusal};
+use super::wire::{Answer, Call, Calls, FollowerState, Refusal};
 use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
@@ -78,17 +78,18 @@ impl ReadIndex {
         self.here.ask().await
     }
 
-    /// The same for the readers of another node.
+    /// A read index for another node. Skips the round if that node's request confirms this leader.
     pub(super) async fn confirm_for(
         &self,
         view: &ClusterView,
         from: Uuid,
-        asker: Option<Asker>,
+        follower: Option<FollowerState>,
     ) -> Result<u64, Refusal> {
-        if let Some(asker) = asker
-            && let Some(index) = Leader::of(NodeId(view.me()), &view.raft).await?.confirmed_by(NodeId(from), asker.term)
+        if let Some(follower) = follower
+            && let Ok(leader) = timeout(ROUND, Leader::of(NodeId(view.me()), &view.raft)).await
+            && let Some(index) = leader?.confirmed_by(NodeId(from), follower.term)
         {
-            if asker.applied < index {
+            if follower.applied < index {
                 // The readers will wait for the commit index. This starts a round, which sends it at once.
                 let _: Option<_> = self.confirm_here().now_or_never();
             }
@@ -178,8 +179,8 @@ async fn ask(view: &ClusterView, calls: &Calls, log: &LogStore, here: &Question<
         return here.ask().await;
     }
     // A disk that may be an old copy may have lost a vote.
-    let asker = log.asker().filter(|_| view.may_vote());
-    match call_leader(view, calls, leader, Call::ReadIndex(asker), ROUND).await? {
+    let follower = log.follower_state().filter(|_| view.may_vote());
+    match call_leader(view, calls, leader, Call::ReadIndex(follower), ROUND).await? {
         Answer::ReadIndex(result) => result,
         _ => Err(Refusal::NotLeader(None)),
     }

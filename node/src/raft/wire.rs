@@ -32,8 +32,8 @@ pub(crate) enum Call {
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// A message of the bully election, encoded by the cluster library.
     Election(Vec<u8>),
-    /// Asks the leader for a read index. Releases up to 3.2 send nothing behind the variant, and ignore what is there.
-    ReadIndex(#[serde(deserialize_with = "if_present")] Option<Asker>),
+    /// Asks the leader for a read index. Releases up to 3.2 send no payload, and ignore the one that they receive.
+    ReadIndex(#[serde(deserialize_with = "if_present")] Option<FollowerState>),
     /// Writes that are forwarded to the leader. Each has an idempotency key.
     Write(Vec<Write>),
     /// A membership request for the leader.
@@ -80,16 +80,16 @@ impl Request for Call {
     }
 }
 
-/// A node that asks for a read index, as it was after its readers had arrived.
+/// The state of a node that asks for a read index, taken after its readers have arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Asker {
-    /// The term of its vote. It has supported no leader of a later one.
+pub(crate) struct FollowerState {
+    /// The term of its saved vote. It has not voted or acknowledged entries in a later term.
     pub(crate) term: u64,
     /// The index of the last entry that it has applied.
     pub(crate) applied: u64,
 }
 
-fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Asker>, D::Error> {
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<FollowerState>, D::Error> {
     Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
@@ -206,9 +206,9 @@ mod tests {
     #[test]
     fn read_indices_work_with_nodes_of_3_2() {
         assert!(matches!(postcard::from_bytes(&[4]), Ok(Call::ReadIndex(None))));
-        let asker = Asker { term: 7, applied: 9 };
-        let sent = postcard::to_stdvec(&Call::ReadIndex(Some(asker))).unwrap();
+        let follower = FollowerState { term: 7, applied: 9 };
+        let sent = postcard::to_stdvec(&Call::ReadIndex(Some(follower))).unwrap();
         assert_eq!(postcard::from_bytes(&sent), Ok(4_u8), "an older node reads only the variant");
-        assert!(matches!(postcard::from_bytes(&sent), Ok(Call::ReadIndex(Some(read))) if read == asker));
+        assert!(matches!(postcard::from_bytes(&sent), Ok(Call::ReadIndex(Some(read))) if read == follower));
     }
 }

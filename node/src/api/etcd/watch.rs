@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_millis(2);
 const FRAGMENT: usize = 3 << 19;
 /// 262,144 watches on a node take about 300 MB.
 const MOST_WATCHES: usize = 1 << 18;
-/// Bytes that a waiting event takes beside its encoding.
+/// The memory that a waiting event takes in addition to its encoding.
 const OVERHEAD: usize = 96;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
@@ -47,7 +47,8 @@ struct Watches {
     open: BTreeMap<i64, Open>,
     batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch)>>>,
     next_id: i64,
-    ready: VecDeque<Bytes>,
+    /// Responses, each with its encoded events.
+    ready: VecDeque<(WatchResponse, Vec<Bytes>)>,
     /// The highest revision of an event that was sent.
     sent: u64,
     /// A request for progress: the store's revision at that time, and the end of the wait.
@@ -86,8 +87,8 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
 impl Watches {
     async fn next(&mut self) -> Result<Bytes, Status> {
         loop {
-            if let Some(response) = self.ready.pop_front() {
-                return Ok(response);
+            if let Some((head, events)) = self.ready.pop_front() {
+                return Ok(self.call.codec.encode_events(&head, &events));
             }
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
@@ -105,11 +106,7 @@ impl Watches {
     }
 
     fn send(&mut self, response: WatchResponse) {
-        self.send_with(&response, &[]);
-    }
-
-    fn send_with(&mut self, head: &WatchResponse, events: &[Bytes]) {
-        self.ready.push_back(self.call.codec.encode_events(head, events));
+        self.ready.push_back((response, Vec::new()));
     }
 
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
@@ -223,12 +220,12 @@ impl Watches {
         let (head, mut fragment, mut bytes) = (self.response(id, revision), Vec::with_capacity(events.len()), 0);
         for (_, event) in events {
             if bytes > 0 && bytes + event.len() > limit {
-                self.send_with(&WatchResponse { fragment: true, ..head.clone() }, &std::mem::take(&mut fragment));
+                self.ready.push_back((WatchResponse { fragment: true, ..head.clone() }, std::mem::take(&mut fragment)));
                 bytes = 0;
             }
             bytes += fragment.push_mut(event).len();
         }
-        self.send_with(&head, &fragment);
+        self.ready.push_back((head, fragment));
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use muster_listener::IoCause;
 
 use super::driver::Unsynced;
 
-/// A segment is filled 16 KiB at a time. Linux caches a longer write as one unit, and each later sync walks all of it.
+/// A segment is filled 16 KiB at a time. Linux caches a longer write as one folio, and each later sync scans all of it.
 const ZEROS: &[u8] = &[0; 16 << 10];
 /// 1 MiB of zeros are synced at a time, because syncs of the log wait for them.
 const ZEROS_PER_SYNC: usize = 1 << 20;

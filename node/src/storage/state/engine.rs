@@ -238,7 +238,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Appends records to the history. Blocks if [`Self::is_calm`] was false, and then returns true.
+    /// Appends records to the history. Returns whether it wrote to the disk, which blocks.
     pub(super) fn append_events(&self, start: Start, records: Bytes) -> Result<bool, StateError> {
         let writes = !self.events().is_calm();
         self.events().append(start, records).map_err(|error| self.error(error))?;
@@ -459,7 +459,7 @@ impl Shared {
         }
     }
 
-    /// Writes tables. After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
+    /// Runs a step on the disk. After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
     fn step(&self, step: impl FnOnce() -> lsm_tree::Result<bool>) -> Result<bool, StateError> {
         let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
         let mut status = self.status.lock();

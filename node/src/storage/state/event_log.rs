@@ -8,7 +8,7 @@
 //!
 //! A record's address is its offset in the endless log. Rows name the address of their event, so the log needs no index.
 //!
-//! - The applier appends to memory only. Chunks are written together, without a sync.
+//! - The applier appends to memory only. Chunks are written together, and a thread of the engine syncs them.
 //! - The engine syncs the log before it writes a table. So after a crash the log may be ahead of the state, but never
 //!   behind. [`EventLog::open`] cuts it, and the raft log replays the rest.
 //! - A compaction deletes whole segments.
@@ -183,8 +183,7 @@ impl EventLog {
         self.sync_beyond(0)
     }
 
-    /// Syncs the files if more than this many bytes in them need it. Syncs of the raft log would wait behind a long one.
-    /// Blocks.
+    /// Syncs the files if more than `bytes` are written but not synced. A long sync would delay the raft log. Blocks.
     pub(in crate::storage) fn sync_beyond(&self, bytes: u64) -> io::Result<()> {
         let mut synced = self.synced.lock();
         let (files, end) = {

@@ -40,6 +40,13 @@ pub struct Piece {
     pub bytes: usize,
 }
 
+impl Piece {
+    /// False if the end of the history has cut it short, or if it has a very long event.
+    pub fn has_usual_size(&self) -> bool {
+        (PIECE / 2..=2 * PIECE).contains(&self.bytes)
+    }
+}
+
 impl State {
     /// The next events of `keys`, up to the published revision. Blocks, unless [`Self::has_in_memory`].
     ///

@@ -20,7 +20,7 @@ use super::rows::{DELETED, Deletion};
 
 /// 512 KiB: a disk writes them in a few milliseconds at most.
 const STEP: usize = 512 << 10;
-/// 2 MiB in a hurry, so that a disk with slow syncs keeps up.
+/// 2 MiB when writes would soon have to wait, so that a disk with slow syncs keeps up.
 const HURRIED_STEP: usize = 2 << 20;
 
 /// A disk that takes longer hangs.
