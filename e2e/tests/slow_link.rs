@@ -123,6 +123,8 @@ async fn a_follower_slower_than_the_writes_does_not_keep_the_log() {
         assert!(written < 100, "the leader has purged nothing of {written} MB");
         write(&cluster, leader, 0, &mut value).await;
         written += 1;
+        // The purge waits for the request that is under way, which takes 2 s. A fast machine writes 100 MB in less.
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     net.widen(slow);
     cluster.settled().await;
