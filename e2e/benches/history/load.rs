@@ -22,6 +22,8 @@ const LONGEST: Duration = Duration::from_secs(3600);
 pub(crate) struct Store {
     pub(crate) cluster: Cluster,
     pub(crate) leader: usize,
+    /// The load picks from this many keys.
+    pub(crate) keys: u64,
 }
 
 /// The result of a round at full speed.
@@ -34,7 +36,7 @@ pub(crate) struct Rate {
 
 impl Store {
     pub(crate) async fn of(mut cluster: Cluster) -> Self {
-        let store = Self { leader: cluster.settled().await, cluster };
+        let store = Self { leader: cluster.settled().await, cluster, keys: KEYS };
         store.write_each(KEYS, of_log);
         store
     }
@@ -45,7 +47,7 @@ impl Store {
     }
 
     fn job(&self, operation: Operation) -> Job {
-        let requests = vec![Requests { operation, keys: KEYS, value: 256, build: of_log }];
+        let requests = vec![Requests { operation, keys: self.keys, value: 256, build: of_log }];
         let targets = vec![self.node(0)];
         Job { targets, lanes: LANES as usize, requests, warm_up: Duration::ZERO, measured: LONGEST }
     }

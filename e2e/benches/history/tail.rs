@@ -15,12 +15,13 @@ use crate::report::Section;
 
 /// The log of this many writes exceeds the 128 MiB that a leader keeps, so a new node needs a snapshot.
 const KEYS: u64 = 500_000;
-/// Long enough for several flushes and merges of the engine.
-const STEADY: Duration = Duration::from_secs(20);
+/// These writes fill more than 16 memtables, after which the engine merges.
+const WRITES: f64 = 500_000.0;
 
 pub(crate) async fn measure(mut store: Store) -> Section {
     let mut section = Section::new("The slowest writes, at half of the highest rate");
     store.write_each(KEYS, of_log);
+    store.keys = KEYS;
     let highest = store.rate(Operation::Write).per_second;
     section.note(format!("The highest rate is {highest:.0} writes a second."));
     // A client pauses after each answer, so it sends less than it is asked to. Short trials correct that.
@@ -29,8 +30,9 @@ pub(crate) async fn measure(mut store: Store) -> Section {
         let ((), tally) = store.under_load(Operation::Write, rate, sleep(trial)).await;
         rate *= highest / 2.0 * trial.as_secs_f64() / tally.answers() as f64;
     }
-    let ((), tally) = store.under_load(Operation::Write, rate, sleep(STEADY)).await;
-    judge(&mut section, "the engine flushes and merges", &tally, STEADY);
+    let steady = Duration::from_secs_f64(WRITES / (highest / 2.0));
+    let ((), tally) = store.under_load(Operation::Write, rate, sleep(steady)).await;
+    judge(&mut section, "the engine flushes and merges", &tally, steady);
 
     store.cluster.add(&[]);
     let mut joiner = store.cluster.nodes.pop().unwrap();
