@@ -7,12 +7,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::Answer;
 use muster_e2e::skip::not_asked_for;
-use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
+use muster_e2e::{Cluster, History, Load, Plan, binaries, eventually};
 use serde_json::json;
 
 /// 10 s more than programs of the previous release need to stop.
@@ -94,19 +93,6 @@ async fn add_user(cluster: &Cluster, node: usize) -> Answer {
     cluster.http.post(cluster.nodes[node].url("/users"), &change).send().await.unwrap()
 }
 
-/// An upgraded node must serve etcd's API and backups. It must refuse users, and name the old nodes as the reason.
-async fn serves_all_but_users(cluster: &Cluster, new: usize, old: &[usize]) {
-    let (endpoint, backup) = (cluster.endpoint(new), tempfile::tempdir().unwrap());
-    let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
-    let read = cluster.http.get(cluster.nodes[old[0]].url("/kv/grpc")).query("min_revision", revision).ok().await;
-    assert_eq!(read.text(), "new");
-    muster(&["-e", &endpoint, "backup", backup.path().join("file").to_str().unwrap()]).await.exits(0);
-    // An old node would stop at a user in the log, and fail the requests that follow.
-    let why = add_user(cluster, new).await.error().message;
-    let names_them = old.iter().all(|old| why.contains(cluster.nodes[*old].name()));
-    assert!(names_them && why.contains("need release 3.2"), "{why}");
-}
-
 fn failed(histories: &[History]) -> Vec<String> {
     let failed = histories.iter().flat_map(History::not_acked);
     failed.map(|write| format!("{} via {}: {:?}", write.key, write.via, write.fate)).collect()
@@ -127,9 +113,6 @@ async fn a_rolling_upgrade_fails_no_write() {
         // Test both a new leader with old followers and an old leader with new followers.
         for leader in [order[0], order[2]] {
             leads(&mut cluster, leader).await;
-            if step < 2 {
-                serves_all_but_users(&cluster, order[0], &order[step + 1..]).await;
-            }
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
             if step == 1 {
                 // A leader of each release dies while both releases vote.
@@ -162,22 +145,16 @@ async fn a_rolling_upgrade_fails_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_go_back_with_an_empty_data_dir() {
+async fn a_node_can_go_back_with_its_data_dir() {
     if skipped() {
         return;
     }
     let mut cluster = old_cluster().await;
     let node = (cluster.settled().await + 1) % 3;
-    let histories = replaced(&mut cluster, node, binaries::program("muster-node"), "up").await;
+    let mut histories = Vec::from(replaced(&mut cluster, node, binaries::program("muster-node"), "up").await);
     leads(&mut cluster, node).await;
     serves(&cluster, "new").await;
-    cluster.nodes[node].stop().await;
-    cluster.nodes[node].process.run_as(old("muster-node"));
-    cluster.nodes[node].spawn();
-    assert!(!cluster.nodes[node].process.wait(STOP).await.success(), "it has opened a data dir of this release");
-    cluster.nodes[node].wipe();
-    cluster.nodes[node].start().await;
-    cluster.settled().await;
+    histories.extend(replaced(&mut cluster, node, old("muster-node"), "down").await);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
