@@ -205,12 +205,12 @@ impl Process {
 
     /// Sends SIGKILL and waits for the end.
     pub fn kill(&mut self) {
-        // [`Self::send_kill`] may have been called before.
-        let killed = |status: &ExitStatus| status.signal() == Some(Signal::KILL.as_raw());
-        if let Some(status) = self.exited().filter(|status| !killed(status)) {
-            self.log.push(format!("--- {BY_ITSELF} ({status})"));
+        match self.exited() {
+            None => self.signal(Signal::KILL),
+            // [`Self::send_kill`] was called before.
+            Some(status) if status.signal() == Some(Signal::KILL.as_raw()) => {}
+            Some(status) => _ = self.log.push(format!("--- {BY_ITSELF} ({status})")),
         }
-        self.signal(Signal::KILL);
         self.child.as_mut().expect("it runs").wait().expect("wait for a child");
         self.tidy();
         self.child = None;
