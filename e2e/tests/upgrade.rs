@@ -7,11 +7,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::Answer;
 use muster_e2e::skip::not_asked_for;
-use muster_e2e::{Cluster, History, Load, Plan, binaries, eventually};
+use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use serde_json::json;
 
 /// 10 s more than programs of the previous release need to stop.
@@ -93,6 +94,15 @@ async fn add_user(cluster: &Cluster, node: usize) -> Answer {
     cluster.http.post(cluster.nodes[node].url("/users"), &change).send().await.unwrap()
 }
 
+/// An upgraded node must serve etcd's API and backups, and another node must see its write.
+async fn serves_grpc_and_backups(cluster: &Cluster, new: usize, other: usize) {
+    let (endpoint, backup) = (cluster.endpoint(new), tempfile::tempdir().unwrap());
+    let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
+    let read = cluster.http.get(cluster.nodes[other].url("/kv/grpc")).query("min_revision", revision).ok().await;
+    assert_eq!(read.text(), "new");
+    muster(&["-e", &endpoint, "backup", backup.path().join("file").to_str().unwrap()]).await.exits(0);
+}
+
 fn failed(histories: &[History]) -> Vec<String> {
     let failed = histories.iter().flat_map(History::not_acked);
     failed.map(|write| format!("{} via {}: {:?}", write.key, write.via, write.fate)).collect()
@@ -113,6 +123,7 @@ async fn a_rolling_upgrade_fails_no_write() {
         // Test both a new leader with old followers and an old leader with new followers.
         for leader in [order[0], order[2]] {
             leads(&mut cluster, leader).await;
+            serves_grpc_and_backups(&cluster, order[0], order[2]).await;
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
             if step == 1 {
                 // A leader of each release dies while both releases vote.
