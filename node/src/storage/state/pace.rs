@@ -78,7 +78,8 @@ impl Steps {
     pub(super) fn wrote(&mut self, bytes: usize) -> io::Result<()> {
         self.bytes += bytes;
         let hurries = self.pace.hurry.load(Relaxed) || self.pace.ended.load(Relaxed);
-        if self.bytes >= if hurries { HURRIED_STEP } else { STEP } && cfg!(not(simulated)) {
+        let step = if hurries { HURRIED_STEP } else { STEP };
+        if self.bytes >= step && cfg!(not(simulated)) {
             self.pace.sync(self.since)?;
             if !hurries {
                 std::thread::sleep(self.began.elapsed().min(LONGEST_REST));
