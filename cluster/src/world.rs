@@ -1,4 +1,4 @@
-//! Sockets, the wall clock, random numbers and blocking threads.
+//! Sockets, the wall clock, random numbers, hash keys and blocking threads.
 //!
 //! The driver and the node use only these, so a whole node can also run in a simulated world (`--cfg simulated`, see
 //! `docs/reliability.md`). There, everything follows from one seed. Otherwise this module re-exports the system and
@@ -11,6 +11,7 @@ pub use system::*;
 
 #[cfg(not(simulated))]
 mod system {
+    pub use std::hash::RandomState;
     use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
     pub use tokio::task::spawn_blocking;
@@ -47,6 +48,9 @@ mod system {
 mod simulated {
     pub use muster_world::{disk, net, now, uuid, wall_clock};
     use tokio::task::JoinHandle;
+
+    /// Hashes with a fixed key.
+    pub type RandomState = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
     /// A random number of the current machine.
     pub fn random() -> u64 {

@@ -63,7 +63,6 @@ fn runs_meet_the_faults_of_the_ring() {
 /// The second run has to share the processors, so it takes longer.
 #[test]
 fn a_seed_gives_the_same_run_on_a_busy_machine() {
-    // Seed 8 kills a node after 0.9 s. This once made runs differ.
     let traces = |seed| run(&Plan { seed, ..Plan::default() }).traces;
     let first = traces(8);
     let busy = Arc::new(());

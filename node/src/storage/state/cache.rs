@@ -10,10 +10,11 @@
 //! one.
 
 use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 
 use bytes::Bytes;
 use lsm_tree::Slice;
+use muster_cluster::world::RandomState;
 use parking_lot::Mutex;
 
 /// With 64 shards, two threads rarely need the same one.
@@ -59,7 +60,7 @@ impl Cache {
     /// Takes at most about `limit` bytes.
     pub(in crate::storage) fn new(limit: u64) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, hasher: RandomState::new(), shard_limit: limit / SHARDS as u64 }
+        Self { shards, hasher: RandomState::default(), shard_limit: limit / SHARDS as u64 }
     }
 
     /// The row of a key. If the cache does not have it, `read` asks the engine.
