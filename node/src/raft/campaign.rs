@@ -156,7 +156,8 @@ struct Known {
     electorate: BTreeSet<Uuid>,
     /// How many votes win an election.
     majority: usize,
-    leadership: Option<(Option<Uuid>, u64)>,
+    /// The leader and the term.
+    leadership: (Option<Uuid>, u64),
     suspected: BTreeMap<Uuid, u64>,
     heard: Option<Instant>,
     pinged: Option<Instant>,
@@ -167,62 +168,69 @@ struct Known {
 }
 
 impl Known {
+    /// Tells the core what has changed.
     fn refresh(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
-        {
-            let metrics = view.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            let membership = metrics.membership_config.membership();
-            let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
-            // While the voters change, an election needs a majority of the old and of the new ones. The larger number
-            // is the least that can win.
-            let majority = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1).max().unwrap_or(1);
-            if (&voters, majority) != (&self.electorate, self.majority) {
-                self.electorate.clone_from(&voters);
-                self.majority = majority;
-                self.out_of_reach.retain(|peer| voters.contains(peer));
-                // Ping at once: a new voter counts as out of reach until it has answered.
-                self.pinged = None;
-                election.handle(now, Input::Electorate(voters));
-                election.handle(now, Input::Majority(majority));
-            }
-        }
+        self.refresh_voters(view, election, now);
         let last = view.raft.data_metrics().borrow_watched().last_log;
         let freshness = last.map(|last| Freshness { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { freshness: freshness.unwrap_or_default(), priority: context.priority });
-
-        let Leadership { leader, term, .. } = *view.leadership.borrow();
-        let me = view.me();
-        let before = self.leadership.replace((leader, term));
-        // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
-        let heard = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard);
-        if let (Some(at), Some((Some(leader), term))) = (heard, before) {
-            self.heard = heard;
-            let at = Mono::new(now.since_origin().saturating_sub(at.elapsed()));
-            election.handle(at, Input::LeaderHeard { leader, term });
-        }
-        if before != self.leadership {
-            self.suspected.clear();
-            if matches!(before, Some((Some(led), _)) if led == me) && leader != Some(me) {
-                election.handle(now, Input::SteppedDown);
-            }
-            match leader {
-                Some(leader) if leader == me => election.handle(now, Input::Won { term }),
-                // The heartbeat may have come from the new leader.
-                Some(leader) if heard.is_some() => {
-                    self.heard = heard;
-                    election.handle(now, Input::LeaderHeard { leader, term });
-                }
-                _ => {}
-            }
-        }
-        let Some(leader) = leader.filter(|leader| *leader != me) else { return };
-        if let Some(entry) = view.roster().members.get(&leader)
+        if let Some(leader) = self.refresh_leader(view, election, now).filter(|leader| *leader != view.me())
+            && let Some(entry) = view.roster().members.get(&leader)
             && entry.state != MemberState::Alive
             && self.suspected.insert(leader, entry.incarnation) != Some(entry.incarnation)
         {
             election.handle(now, Input::LeaderSuspected { leader });
         }
+    }
+
+    fn refresh_voters(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+        let metrics = view.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
+        // While the voters change, an election needs a majority of the old and of the new ones. The larger number is
+        // the least that can win.
+        let majority = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1).max().unwrap_or(1);
+        if (&voters, majority) != (&self.electorate, self.majority) {
+            self.electorate.clone_from(&voters);
+            self.majority = majority;
+            self.out_of_reach.retain(|peer| voters.contains(peer));
+            // Ping at once: a new voter counts as out of reach until it has answered.
+            self.pinged = None;
+            election.handle(now, Input::Electorate(voters));
+            election.handle(now, Input::Majority(majority));
+        }
+    }
+
+    /// Returns the present leader.
+    fn refresh_leader(&mut self, view: &ClusterView, election: &mut Election, now: Mono) -> Option<Uuid> {
+        let Leadership { leader, term, .. } = *view.leadership.borrow();
+        let (old_leader, old_term) = std::mem::replace(&mut self.leadership, (leader, term));
+        // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
+        let heard = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard);
+        if let (Some(at), Some(leader)) = (heard, old_leader) {
+            self.heard = heard;
+            let at = Mono::new(now.since_origin().saturating_sub(at.elapsed()));
+            election.handle(at, Input::LeaderHeard { leader, term: old_term });
+        }
+        if (old_leader, old_term) == self.leadership {
+            return leader;
+        }
+        self.suspected.clear();
+        if leader == Some(view.me()) {
+            election.handle(now, Input::Won { term });
+            return leader;
+        }
+        if old_leader == Some(view.me()) {
+            election.handle(now, Input::SteppedDown);
+        }
+        // The heartbeat may have come from the new leader.
+        if let (Some(_), Some(leader)) = (heard, leader) {
+            self.heard = heard;
+            election.handle(now, Input::LeaderHeard { leader, term });
+        }
+        leader
     }
 
     /// Pings the other voters if that is due. Returns the time of the next check.
