@@ -28,7 +28,8 @@ pub struct ContextError;
 impl VersionVector {
     /// As a text for clients of this key.
     pub fn to_context(&self, key: &[u8]) -> String {
-        let mut bytes = vec![FORMAT];
+        let mut bytes = Vec::with_capacity(1 + PAIR * self.iter().count() + CHECKSUM);
+        bytes.push(FORMAT);
         for (actor, timestamp) in self.iter() {
             bytes.extend(actor.0.to_be_bytes());
             bytes.extend(timestamp.to_be_bytes());
