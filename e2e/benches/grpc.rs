@@ -10,6 +10,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
 #![expect(clippy::print_stdout, reason = "a benchmark is a program for a terminal")]
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,10 @@ struct Options {
     #[arg(long, env = "ETCD")]
     etcd: Option<PathBuf>,
 
+    /// Only put the load on Muster, without etcd and without a table
+    #[arg(long)]
+    alone: bool,
+
     /// Passed by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
@@ -84,9 +89,12 @@ enum Scenario {
 async fn main() {
     let options = Options::parse();
     let scenarios = if options.scenarios.is_empty() { Scenario::value_variants() } else { &options.scenarios };
-    println!(
-        "| scenario | Muster | etcd | Muster / etcd (lowest to highest) | servers' CPU for each: Muster | etcd |\n|---|---|---|---|---|---|"
-    );
+    if !options.alone {
+        println!(
+            "| scenario | Muster | etcd | Muster / etcd (lowest to highest) | servers' CPU for each: Muster | etcd |"
+        );
+        println!("|---|---|---|---|---|---|");
+    }
     for scenario in scenarios {
         let is_load = !matches!(scenario, Scenario::Watch | Scenario::Events | Scenario::List);
         for connections in if is_load { &options.connections[..] } else { &[1] } {
@@ -97,14 +105,17 @@ async fn main() {
 
 async fn compare(options: &Options, scenario: Scenario, connections: usize) {
     let mut cluster = Plan::new(3).start().await;
-    let etcd = Etcd::start(options.etcd.clone().unwrap_or_else(|| etcd::program("etcd")), 3, &[]).await.unwrap();
     let leader = cluster.leader().await;
+    if options.alone {
+        let mut store = Store::fill(cluster.nodes[leader].http(), connections, scenario).await;
+        store.run(scenario, options).await;
+        return;
+    }
+    let etcd = Etcd::start(options.etcd.clone().unwrap_or_else(|| etcd::program("etcd")), 3, &[]).await.unwrap();
     let pids = [cluster.nodes.iter().map(|node| node.process.pid()).collect(), etcd.pids()];
     let mut stores = Vec::new();
     for address in [cluster.nodes[leader].http(), etcd.targets().await[0]] {
-        let clients: Vec<Client> = join_all((0..connections).map(|_| async { connect(address).await.unwrap() })).await;
-        let revisions = fill(&clients[0], scenario).await;
-        stores.push((clients, revisions));
+        stores.push(Store::fill(address, connections, scenario).await);
     }
     let (mut figures, mut costs) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for round in 0..options.rounds as usize {
@@ -112,15 +123,8 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
             // The other store finishes its work in the background.
             tokio::time::sleep(Duration::from_millis(500)).await;
             let used = || usage::of(&pids[side]).unwrap().iter().map(usage::Usage::processor).sum::<Duration>();
-            let (before, (clients, revisions)) = (used(), &mut stores[side]);
-            let (figure, count) = match scenario {
-                Scenario::Watch => delay(&clients[0]).await,
-                Scenario::Events => {
-                    events(clients, revisions, options.watches, Duration::from_secs(options.seconds)).await
-                }
-                Scenario::List => list(&clients[0]).await,
-                _ => load(clients, revisions, scenario, Duration::from_secs(options.seconds)).await,
-            };
+            let before = used();
+            let (figure, count) = stores[side].run(scenario, options).await;
             figures[side].push(figure);
             costs[side].push((used() - before).as_secs_f64() * 1e6 / count as f64);
         }
@@ -151,19 +155,40 @@ fn key(number: usize) -> Bytes {
     format!("/registry/pods/default/pod-{number:08}").into()
 }
 
-/// Writes all keys, and returns their revisions.
-async fn fill(client: &Client, scenario: Scenario) -> Vec<i64> {
-    let (count, length) = if scenario == Scenario::List { (LISTED, 1_000) } else { (CLIENTS * KEYS, VALUE.len()) };
-    // Values that do not compress.
-    let value = || (0..length / 8).flat_map(|_| uuid::Uuid::new_v4().as_u64_pair().1.to_le_bytes()).collect();
-    let mut revisions = Vec::new();
-    for first in (0..count).step_by(100) {
-        let success = (first..first + 100)
-            .map(|number| PutRequest { key: key(number), value: value(), ..Default::default() }.into());
-        let txn = TxnRequest { success: success.collect(), ..Default::default() };
-        revisions.extend([revision(&client.call::<TxnResponse>(Method::Txn, &txn).await.unwrap().header); 100]);
+/// The connections to a store, and the revisions of its keys.
+struct Store {
+    clients: Vec<Client>,
+    revisions: Vec<i64>,
+}
+
+impl Store {
+    /// Connects, and writes all keys.
+    async fn fill(address: SocketAddr, connections: usize, scenario: Scenario) -> Self {
+        let clients: Vec<Client> = join_all((0..connections).map(|_| async { connect(address).await.unwrap() })).await;
+        let (count, length) = if scenario == Scenario::List { (LISTED, 1_000) } else { (CLIENTS * KEYS, VALUE.len()) };
+        // Values that do not compress.
+        let value = || (0..length / 8).flat_map(|_| uuid::Uuid::new_v4().as_u64_pair().1.to_le_bytes()).collect();
+        let mut revisions = Vec::new();
+        for first in (0..count).step_by(100) {
+            let success = (first..first + 100)
+                .map(|number| PutRequest { key: key(number), value: value(), ..Default::default() }.into());
+            let txn = TxnRequest { success: success.collect(), ..Default::default() };
+            let response: TxnResponse = clients[0].call(Method::Txn, &txn).await.unwrap();
+            revisions.extend([revision(&response.header); 100]);
+        }
+        Self { clients, revisions }
     }
-    revisions
+
+    /// Runs one round. Returns the scenario's figure, and the number of calls or events.
+    async fn run(&mut self, scenario: Scenario, options: &Options) -> (f64, usize) {
+        let (Self { clients, revisions }, time) = (self, Duration::from_secs(options.seconds));
+        match scenario {
+            Scenario::Watch => delay(&clients[0]).await,
+            Scenario::Events => events(clients, revisions, options.watches, time).await,
+            Scenario::List => list(&clients[0]).await,
+            _ => load(clients, revisions, scenario, time).await,
+        }
+    }
 }
 
 /// Returns the calls per second, and their number.

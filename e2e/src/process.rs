@@ -306,7 +306,8 @@ pub fn status_bytes(pid: u32, name: &str) -> Option<u64> {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if self.has_children && self.is_running() {
+        // An instrumented program writes its profile only if it exits by itself.
+        if (self.has_children || std::env::var_os("LLVM_PROFILE_FILE").is_some()) && self.is_running() {
             self.send_terminate();
             self.give_time(ITS_CHILDREN);
         }

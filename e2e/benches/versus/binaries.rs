@@ -1,4 +1,4 @@
-//! Makes sure that the benchmark measures the binaries that are released: static release builds.
+//! Builds static release binaries, unless others are given. Those of `docker/compile` are faster, but take long to build.
 
 use std::env;
 use std::io;
