@@ -126,12 +126,16 @@ async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch
             return Ok(false);
         };
         ring.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
-        // The move may have been called off meanwhile. A full disk must leave room for requests.
-        if !ring.layout().is_in_epoch(layout.hashes(slot).0, epoch) || !records.is_empty() && ring.is_full() {
-            return Ok(false);
-        }
-        let merges = records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record));
-        if let Some(last) = merges.collect::<Result<Vec<_>, _>>()?.pop() {
+        let merge = || {
+            // The move may have been called off meanwhile. A full disk must leave room for requests.
+            if !ring.layout().is_in_epoch(layout.hashes(slot).0, epoch) || !records.is_empty() && ring.is_full() {
+                return Ok(None);
+            }
+            let merges = records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record));
+            merges.collect::<Result<Vec<_>, _>>().map(Some)
+        };
+        let Some(mut merges) = ring.throttle.step(merge).await? else { return Ok(false) };
+        if let Some(last) = merges.pop() {
             last.await?;
         }
         match records.into_iter().next_back() {
@@ -153,16 +157,24 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
                 return Ok(false);
             }
             store.settle().await?;
-            let records = store.versions(range)?;
+            let records = ring.throttle.step(|| store.versions(range)).await?;
             ring.throttle.spend(records.len() * LEAST).await;
             let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
-            // An owner that has since lost the slot may be handing off its own copy to this node.
-            if join_all(given).await.contains(&false) || !ring.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+            if join_all(given).await.contains(&false) {
                 return Ok(false);
             }
-            // This node forgets its own writes with them.
-            ring.actors.replace(range.bounds().0);
-            store.remove(records)?;
+            let remove = || {
+                // An owner that has since lost the slot may be handing off its own copy to this node.
+                if !ring.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+                    return Ok(false);
+                }
+                // The records include this node's own writes, so it must continue as a new actor.
+                ring.actors.replace(range.bounds().0);
+                store.remove(records).map(|()| true)
+            };
+            if !ring.throttle.step(remove).await? {
+                return Ok(false);
+            }
         }
     }
     Ok(true)

@@ -10,6 +10,8 @@ use tokio::time::{Instant, sleep_until};
 pub(super) const LEAST: usize = 128;
 /// Work may be this far ahead of the rate, because timers have steps of a millisecond.
 const BURST: Duration = Duration::from_millis(2);
+/// The longest pause after a step. A step that takes longer than a second was suspended, or waited for a hanging disk.
+const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One budget for all background work of a node.
 #[derive(Debug)]
@@ -17,11 +19,14 @@ pub(super) struct Throttle {
     bytes_per_second: f64,
     /// When all work so far is paid for.
     paid: Mutex<Instant>,
+    /// When the pause after the last step ends.
+    rested: Mutex<Instant>,
 }
 
 impl Throttle {
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: Mutex::new(Instant::now()) }
+        let now = || Mutex::new(Instant::now());
+        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: now(), rested: now() }
     }
 
     /// Waits until the work before is paid for, and charges these bytes.
@@ -36,6 +41,28 @@ impl Throttle {
         if bytes > 0 && turn > now + BURST {
             sleep_until(turn).await;
         }
+    }
+
+    /// Runs a step that handles many records. Steps take at most half of the time, because the same thread answers
+    /// requests.
+    pub(super) async fn step<T>(&self, work: impl FnOnce() -> T) -> T {
+        // There is no queue. A task at its head could stop polling, for example while its peer does not read.
+        while let Some(rested) = self.rests_until() {
+            sleep_until(rested).await;
+        }
+        let began = Instant::now();
+        let result = work();
+        self.worked(began, began.elapsed());
+        result
+    }
+
+    fn rests_until(&self) -> Option<Instant> {
+        Some(*self.rested.lock()).filter(|rested| *rested > Instant::now() + BURST / 2)
+    }
+
+    fn worked(&self, began: Instant, took: Duration) {
+        let mut rested = self.rested.lock();
+        *rested = began.max(*rested) + took + took.min(LONGEST_REST);
     }
 }
 
@@ -57,5 +84,13 @@ mod tests {
         let began = Instant::now();
         join_all((0..11).map(|_| throttle.spend(500))).await;
         assert_eq!(began.elapsed(), Duration::from_secs(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_leave_half_of_the_time_to_requests() {
+        let (throttle, began) = (Throttle::new(1), Instant::now());
+        let work = || throttle.worked(Instant::now(), Duration::from_millis(5));
+        join_all((0..11).map(|_| throttle.step(work))).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(100));
     }
 }
