@@ -175,7 +175,8 @@ impl Known {
         let last = view.raft.data_metrics().borrow_watched().last_log;
         let freshness = last.map(|last| Freshness { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { freshness: freshness.unwrap_or_default(), priority: context.priority });
-        if let Some(leader) = self.refresh_leader(view, election, now).filter(|leader| *leader != view.me())
+        self.refresh_leader(view, election, now);
+        if let Some(leader) = self.leadership.0.filter(|leader| *leader != view.me())
             && let Some(entry) = view.roster().members.get(&leader)
             && entry.state != MemberState::Alive
             && self.suspected.insert(leader, entry.incarnation) != Some(entry.incarnation)
@@ -203,8 +204,8 @@ impl Known {
         }
     }
 
-    /// Returns the present leader.
-    fn refresh_leader(&mut self, view: &ClusterView, election: &mut Election, now: Mono) -> Option<Uuid> {
+    /// Tells the core about heartbeats and changes of leader.
+    fn refresh_leader(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
         let Leadership { leader, term, .. } = *view.leadership.borrow();
         let (old_leader, old_term) = std::mem::replace(&mut self.leadership, (leader, term));
         // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
@@ -215,12 +216,11 @@ impl Known {
             election.handle(at, Input::LeaderHeard { leader, term: old_term });
         }
         if (old_leader, old_term) == self.leadership {
-            return leader;
+            return;
         }
         self.suspected.clear();
         if leader == Some(view.me()) {
-            election.handle(now, Input::Won { term });
-            return leader;
+            return election.handle(now, Input::Won { term });
         }
         if old_leader == Some(view.me()) {
             election.handle(now, Input::SteppedDown);
@@ -230,7 +230,6 @@ impl Known {
             self.heard = heard;
             election.handle(now, Input::LeaderHeard { leader, term });
         }
-        leader
     }
 
     /// Pings the other voters if that is due. Returns the time of the next check.
