@@ -49,7 +49,7 @@ mod simulated {
     pub use muster_world::{disk, net, now, uuid, wall_clock};
     use tokio::task::JoinHandle;
 
-    /// Hashes with a fixed key.
+    /// A hasher with a fixed key, so that runs are reproducible.
     pub type RandomState = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
     /// A random number of the current machine.

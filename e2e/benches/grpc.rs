@@ -60,7 +60,7 @@ struct Options {
     #[arg(long, env = "ETCD")]
     etcd: Option<PathBuf>,
 
-    /// Only put the load on Muster, without etcd and without a table
+    /// Run the load on Muster only, and print no table
     #[arg(long)]
     alone: bool,
 

@@ -306,7 +306,7 @@ pub fn status_bytes(pid: u32, name: &str) -> Option<u64> {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // An instrumented program writes its profile only if it exits by itself.
+        // An instrumented program writes its profile only on a clean exit, not after SIGKILL.
         if (self.has_children || std::env::var_os("LLVM_PROFILE_FILE").is_some()) && self.is_running() {
             self.send_terminate();
             self.give_time(ITS_CHILDREN);

@@ -1,4 +1,5 @@
-//! Builds static release binaries, unless others are given. Those of `docker/compile` are faster, but take long to build.
+//! Builds static release binaries unless `MUSTER_BIN_DIR` is set. `docker/compile` makes faster ones, but takes half an
+//! hour.
 
 use std::env;
 use std::io;
