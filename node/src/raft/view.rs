@@ -183,6 +183,16 @@ impl ClusterView {
         self.eligibility.borrow().may_vote
     }
 
+    /// Waits until the voters or the learners change.
+    pub(crate) async fn replicas_changed(&self) {
+        let (mut metrics, before) = (self.raft.server_metrics(), self.membership_index());
+        while self.membership_index() == before {
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
     /// Figures now.
     pub fn figures(&self) -> Figures {
         let metrics = self.raft.metrics();

@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_ring::plan::{self, Outlook, Report, Wanted};
 use muster_ring::{Layout, Member, NodeNumber};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::service::Ring;
 use super::wire::{RingAnswer, RingCall};
 use crate::raft::membership::settings;
 
-/// How often the leader looks for changes of the membership.
+/// How often the leader looks for dead members.
 const LOOK: Duration = Duration::from_secs(1);
 /// The same while slots move.
 const LOOK_AT_MOVES: Duration = Duration::from_millis(50);
@@ -34,9 +34,10 @@ pub(super) async fn run(ring: Arc<Ring>) {
     let mut silent = BTreeMap::new();
     loop {
         let moves = layout.borrow_and_update().slots.iter().any(|slot| slot.next.is_some());
-        let changed = timeout(if moves { LOOK_AT_MOVES } else { LOOK }, layout.changed()).await;
-        if matches!(changed, Ok(Err(_))) {
-            return;
+        tokio::select! {
+            changed = layout.changed() => if changed.is_err() { return },
+            () = ring.view.replicas_changed() => {}
+            () = sleep(if moves { LOOK_AT_MOVES } else { LOOK }) => {}
         }
         let now = layout.borrow().clone();
         if now.version == 0 || !ring.view.leads() {
