@@ -204,6 +204,9 @@ impl Run {
         self.cluster.start(node);
         let ended = self.cluster.recorder.now();
         self.wait_until("a move", |cluster| fills(cluster).then_some(()).ok_or("no slot is copied".to_owned()))?;
+        // The leader plans the move before the node has received its first entry.
+        let has_joined = |cluster: &Cluster| cluster.look(node, |node| !node.view.voters().is_empty()) == Some(true);
+        self.wait_until("the join", |cluster| has_joined(cluster).then_some(()).ok_or("no members".to_owned()))?;
         self.ring.situations.insert(Situation::NodeJoins);
         // This explains why requests to the node have failed so far.
         let (fault, on, evidence) = ("LateJoin".to_owned(), format!("n{node}"), "slots move".to_owned());
