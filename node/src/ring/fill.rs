@@ -134,7 +134,7 @@ async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch
             let merges = records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record));
             merges.collect::<Result<Vec<_>, _>>().map(Some)
         };
-        let Some(mut merges) = ring.throttle.step(merge).await? else { return Ok(false) };
+        let Some(mut merges) = ring.throttle.run(merge).await? else { return Ok(false) };
         if let Some(last) = merges.pop() {
             last.await?;
         }
@@ -157,7 +157,7 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
                 return Ok(false);
             }
             store.settle().await?;
-            let records = ring.throttle.step(|| store.versions(range)).await?;
+            let records = ring.throttle.run(|| store.versions(range)).await?;
             ring.throttle.spend(records.len() * LEAST).await;
             let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
             if join_all(given).await.contains(&false) {
@@ -172,7 +172,7 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
                 ring.actors.replace(range.bounds().0);
                 store.remove(records).map(|()| true)
             };
-            if !ring.throttle.step(remove).await? {
+            if !ring.throttle.run(remove).await? {
                 return Ok(false);
             }
         }

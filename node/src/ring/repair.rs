@@ -133,7 +133,7 @@ impl Comparison<'_> {
                     break;
                 }
             };
-            let mut own = self.ring.throttle.step(|| self.store.versions(*range)).await?;
+            let mut own = self.ring.throttle.run(|| self.store.versions(*range)).await?;
             self.ring.throttle.spend(own.len() * LEAST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 pub(super) const LEAST: usize = 128;
 /// Work may be this far ahead of the rate, because timers have steps of a millisecond.
 const BURST: Duration = Duration::from_millis(2);
-/// The longest pause after a step. A step that takes longer than a second was suspended, or waited for a hanging disk.
+/// The longest pause. Work that takes more than a second was suspended, or waited for a disk that hangs.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// One budget for all background work of a node.
@@ -19,7 +19,7 @@ pub(super) struct Throttle {
     bytes_per_second: f64,
     /// When all work so far is paid for.
     paid: Mutex<Instant>,
-    /// When the pause after the last step ends.
+    /// When the pause after the last work ends.
     rested: Mutex<Instant>,
 }
 
@@ -43,26 +43,21 @@ impl Throttle {
         }
     }
 
-    /// Runs a step that handles many records. Steps take at most half of the time, because the same thread answers
-    /// requests.
-    pub(super) async fn step<T>(&self, work: impl FnOnce() -> T) -> T {
-        // There is no queue. A task at its head could stop polling, for example while its peer does not read.
+    /// Runs work on many records. Such work takes at most half of the time, because the same thread answers requests.
+    pub(super) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        // Tasks do not queue. The first in a queue could block all others, for example while its peer does not read.
         while let Some(rested) = self.rests_until() {
             sleep_until(rested).await;
         }
         let began = Instant::now();
         let result = work();
-        self.worked(began, began.elapsed());
+        let (took, mut rested) = (began.elapsed(), self.rested.lock());
+        *rested = began.max(*rested) + took + took.min(LONGEST_REST);
         result
     }
 
     fn rests_until(&self) -> Option<Instant> {
         Some(*self.rested.lock()).filter(|rested| *rested > Instant::now() + BURST / 2)
-    }
-
-    fn worked(&self, began: Instant, took: Duration) {
-        let mut rested = self.rested.lock();
-        *rested = began.max(*rested) + took + took.min(LONGEST_REST);
     }
 }
 
@@ -73,6 +68,7 @@ pub(super) fn cost(key: &[u8], record: &Record) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use futures_util::future::join_all;
 
     use super::*;
@@ -87,10 +83,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn steps_leave_half_of_the_time_to_requests() {
+    async fn work_leaves_half_of_the_time_to_requests() {
         let (throttle, began) = (Throttle::new(1), Instant::now());
-        let work = || throttle.worked(Instant::now(), Duration::from_millis(5));
-        join_all((0..11).map(|_| throttle.step(work))).await;
-        assert_eq!(began.elapsed(), Duration::from_millis(100));
+        let work = || tokio::time::advance(Duration::from_millis(5)).now_or_never();
+        join_all((0..11).map(|_| throttle.run(work))).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(11 * 5 + 10 * 5));
     }
 }
