@@ -1,6 +1,6 @@
 //! Moves data: a node copies the slots that it will own, and hands off those that it does not own any more.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::ANSWER;
 use super::service::Ring;
 use super::throttle::{LEAST, cost};
 use super::wire::{RingAnswer, RingCall};
-use crate::storage::ring::{RingKey, RingStore};
+use crate::storage::ring::{RingStore, Versions, range_digest};
 use crate::storage::state::StateError;
 
 /// The pause after a failure, for example while an owner is away.
@@ -170,7 +170,7 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
                 }
                 // The records include this node's own writes, so it must continue as a new actor.
                 ring.actors.replace(range.bounds().0);
-                store.remove(records).map(|()| true)
+                store.remove(range, range_digest(&records), records).map(|()| true)
             };
             if !ring.throttle.run(remove).await? {
                 return Ok(false);
@@ -182,16 +182,9 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
 
 /// Sends an owner those records of a range that it lacks. Usually it has copied all of them. Returns whether it has
 /// them now.
-async fn give(
-    ring: &Ring,
-    layout: &Layout,
-    range: HashRange,
-    records: &BTreeMap<RingKey, u64>,
-    owner: NodeNumber,
-) -> bool {
+async fn give(ring: &Ring, layout: &Layout, range: HashRange, records: &Versions, owner: NodeNumber) -> bool {
     let Some(id) = ring.live_id(layout, owner) else { return false };
-    let versions =
-        RingCall::Versions { range: range.number, digest: records.values().fold(0, |all, digest| all ^ digest) };
+    let versions = RingCall::Versions { range: range.number, digest: range_digest(records) };
     let theirs: BTreeSet<(Bytes, u64)> = match ring.calls.call(id, versions, ANSWER).await {
         Ok(RingAnswer::Versions(Some(theirs))) => theirs.into_iter().collect(),
         Ok(RingAnswer::Versions(None)) => return true,

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::service::Ring;
 use super::wire::{Change, RingError, RingRequest};
+use crate::storage::ring::{Versions, range_digest};
 
 thread_local! {
     static BROKEN: Cell<Option<BrokenRule>> = const { Cell::new(None) };
@@ -102,7 +103,9 @@ impl SimulatedRing {
         let (store, key) = (self.0.store().await.map_err(|error| error.0)?, self.0.ring_key(key.as_bytes()));
         let layout = self.layout();
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
-        store.versions(range).and_then(|mut all| store.remove(all.remove_entry(&key))).map_err(|error| error.0)
+        let lose =
+            |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
+        store.versions(range).and_then(lose).map_err(|error| error.0)
     }
 
     /// Follows the layout that this node uses.

@@ -37,6 +37,7 @@ use tokio::time::Instant;
 
 use self::journal::{Batch, Merged};
 pub use self::member::RingMember;
+pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
 use self::rows::{TOMBSTONE, listed, tombstone};
 use super::log::{Log, LogOptions};
@@ -346,23 +347,21 @@ impl RingStore {
         merging.await
     }
 
-    /// Removes records that other nodes own now, unless they have changed since [`Self::versions`] returned their
-    /// digests. A crash may bring them back until [`Self::keep_removals`] has returned.
+    /// Removes records of a range that other nodes own now, unless the range no longer has this digest. A crash may
+    /// bring them back until [`Self::keep_removals`] has returned.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn remove(&self, records: impl IntoIterator<Item = (RingKey, u64)>) -> Result<(), StateError> {
+    pub fn remove(&self, range: HashRange, digest: u64, mut records: Versions) -> Result<(), StateError> {
         let engine = self.shared.generation.engine()?;
         let mut waiting = self.shared.waiting.lock();
-        let mut removed = Vec::new();
-        for (key, digest) in records {
-            if !waiting.records.contains_key(&key) && key.digest(&self.shared.get(&key)?) == digest {
-                removed.push((key, digest));
-            }
+        if self.shared.digest(&mut waiting, range)? != digest {
+            return Ok(());
         }
-        let rows = removed.iter().flat_map(|(key, _)| [(listed(key.key()), None), (key.0.to_vec(), None)]);
+        records.retain(|key, _| !waiting.records.contains_key(key));
+        let rows = records.keys().flat_map(|key| [(listed(key.key()), None), (key.0.to_vec(), None)]);
         engine.commit(&rows.collect(), engine.flushed())?;
-        for (key, digest) in removed {
+        for (key, digest) in records {
             waiting.replace(&key, digest, 0);
             self.shared.cache.change(&key.0, None);
         }

@@ -10,6 +10,14 @@ use super::rows::{LISTED, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, Shared, Waiting};
 use crate::storage::state::StateError;
 
+/// The keys of a range, each with the digest of its record.
+pub type Versions = BTreeMap<RingKey, u64>;
+
+/// The digest of a range with these records.
+pub fn range_digest(versions: &Versions) -> u64 {
+    versions.values().fold(0, |all, digest| all ^ digest)
+}
+
 impl RingStore {
     /// Records in the order of their hashes, from the first one or after a key. The page ends with the first record
     /// that takes it beyond `limit` bytes. Also returns whether there are more.
@@ -76,19 +84,7 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub fn digest(&self, range: HashRange) -> Result<u64, StateError> {
-        let mut waiting = self.shared.waiting.lock();
-        if waiting.digests.len() != range.count {
-            waiting.digests = vec![None; range.count];
-        }
-        if let Some(Some((digest, _))) = waiting.digests.get(range.number) {
-            return Ok(*digest);
-        }
-        let versions = self.shared.versions(&waiting, range)?;
-        let digest = versions.values().fold(0, |all, digest| all ^ digest);
-        if let Some(kept) = waiting.digests.get_mut(range.number) {
-            *kept = Some((digest, versions.values().filter(|digest| **digest != 0).count() as u64));
-        }
-        Ok(digest)
+        self.shared.digest(&mut self.shared.waiting.lock(), range)
     }
 
     /// The number of records; `None` until the digests of all ranges are known.
@@ -100,13 +96,28 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn versions(&self, range: HashRange) -> Result<BTreeMap<RingKey, u64>, StateError> {
+    pub fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
         self.shared.versions(&self.shared.waiting.lock(), range)
     }
 }
 
 impl Shared {
-    fn versions(&self, waiting: &Waiting, range: HashRange) -> Result<BTreeMap<RingKey, u64>, StateError> {
+    pub(super) fn digest(&self, waiting: &mut Waiting, range: HashRange) -> Result<u64, StateError> {
+        if waiting.digests.len() != range.count {
+            waiting.digests = vec![None; range.count];
+        }
+        if let Some(Some((digest, _))) = waiting.digests.get(range.number) {
+            return Ok(*digest);
+        }
+        let versions = self.versions(waiting, range)?;
+        let digest = range_digest(&versions);
+        if let Some(kept) = waiting.digests.get_mut(range.number) {
+            *kept = Some((digest, versions.values().filter(|digest| **digest != 0).count() as u64));
+        }
+        Ok(digest)
+    }
+
+    fn versions(&self, waiting: &Waiting, range: HashRange) -> Result<Versions, StateError> {
         let (first, end) = key_rows(range.bounds());
         let mut versions = BTreeMap::new();
         for row in self.generation.engine()?.snapshot().range((Bound::Included(&first[..]), Bound::Excluded(&end[..])))

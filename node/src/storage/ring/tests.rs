@@ -120,9 +120,11 @@ async fn merged_records_survive_a_restart() {
     assert_eq!(halves.chunks(2).map(|halves| halves[0] ^ halves[1]).collect::<Vec<_>>(), before);
     store.merge(keys[60].clone(), &record(3, "green")).unwrap().await.unwrap();
     assert_ne!(digests(&store), before);
-    let handed_off = ranges(4096).take(800).flat_map(|range| store.versions(range).unwrap()).collect::<Vec<_>>();
+    let handed_off = ranges(4096).take(800).map(|range| (range, store.versions(range).unwrap())).collect::<Vec<_>>();
     store.merge(keys[20].clone(), &record(4, "white")).unwrap().await.unwrap();
-    store.remove(handed_off).unwrap();
+    for (range, records) in handed_off {
+        store.remove(range, range_digest(&records), records).unwrap();
+    }
     let kept = (digests(&store), store.records());
     store.shared.waiting.lock().digests.fill(None);
     assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
