@@ -3,6 +3,7 @@
 
 mod crash_points;
 mod evidence;
+mod heartbeats;
 mod layouts;
 mod read_index;
 mod ring;

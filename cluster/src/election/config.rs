@@ -51,8 +51,8 @@ impl Config {
         Ok(())
     }
 
-    /// How long a leader may be silent before that alone starts an election: 400 ms. The two extra heartbeats forgive a
-    /// delay of the scheduler. If gossip or a peer suspects the leader as well, the lease is enough.
+    /// How long a leader may be silent before that alone starts an election: 400 ms. The extra 100 ms allow for delays of
+    /// the scheduler. If gossip or a peer suspects the leader as well, the lease is enough.
     pub fn window(&self) -> Duration {
         self.lease + self.heartbeat * 2
     }

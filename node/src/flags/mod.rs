@@ -116,8 +116,8 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = count::<NonZeroU32>)]
     pub bootstrap_expect: Option<NonZeroU32>,
 
-    /// How often the leader sends a heartbeat. 50ms by default: six heartbeats fit into the election timeout, at a cost
-    /// of 20 small packets a second for each member.
+    /// The interval between the leader's heartbeats, 50ms by default. While all members answer, the leader doubles it,
+    /// but not beyond 250ms or a third of the election timeout.
     #[arg(long, env = "MUSTER_HEARTBEAT", value_name = "DURATION", default_value = "50ms")]
     pub heartbeat: Span,
 

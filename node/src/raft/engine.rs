@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{ClusterView, Compaction, StartError};
+
+/// Rarer heartbeats would save little, and other parts of the node take a silence of half a second for a fault.
+const LONGEST_CALM: Duration = Duration::from_millis(250);
 
 /// Options of replication.
 #[derive(Debug, Clone)]
@@ -18,7 +22,7 @@ pub struct Options {
     pub name: String,
     /// Among nodes with equally fresh logs, the one with the highest priority leads.
     pub priority: i32,
-    /// The interval between the leader's heartbeats.
+    /// The interval between the leader's heartbeats while a follower does not answer.
     pub heartbeat: Duration,
     /// How long the leader may be silent.
     pub election_timeout: Duration,
@@ -35,6 +39,11 @@ impl Options {
     /// leader, so that they give up first.
     pub(super) fn patience(&self) -> Duration {
         self.election_timeout * 2
+    }
+
+    /// The interval between heartbeats while all followers answer. Heartbeats are most of an idle node's work.
+    fn calm_heartbeat(&self) -> Duration {
+        (self.heartbeat * 2).min(self.election_timeout / 3).min(LONGEST_CALM).max(self.heartbeat)
     }
 
     /// A node is alive if it acknowledged a heartbeat this recently: within a second, or several heartbeats where these
@@ -77,11 +86,14 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
 }
 
 /// Triggers heartbeats while this node leads. Runs until the engine stops.
-pub(super) async fn send_heartbeats(view: Arc<ClusterView>, interval: Duration) {
+pub(super) async fn send_heartbeats(view: Arc<ClusterView>, options: Options) {
     let mut leadership = view.leadership();
-    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok()
-        && view.raft.trigger().heartbeat().await.is_ok()
-    {
-        tokio::time::sleep(interval).await;
+    let mut sent = Instant::now();
+    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
+        let is_calm = view.all_reached_since(std::mem::replace(&mut sent, Instant::now()));
+        if view.raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+        sleep(if is_calm { options.calm_heartbeat() } else { options.heartbeat }).await;
     }
 }

@@ -250,7 +250,7 @@ impl Replication {
         };
         let tasks = [
             tokio::spawn(campaign::run(election, campaigning)),
-            tokio::spawn(engine::send_heartbeats(view.clone(), heartbeat)),
+            tokio::spawn(engine::send_heartbeats(view.clone(), options.clone())),
             tokio::spawn(reads.clone().refresh(progress)),
             tokio::spawn(compaction::run(raft, storage.clone(), snapshots.clone(), begin, options.compaction)),
             tokio::spawn(membership::controller::run(view.clone(), calls.clone())),

@@ -282,6 +282,14 @@ impl ClusterView {
         heartbeat.is_some_and(|at| at.elapsed() < self.lately)
     }
 
+    /// Whether every other replica has answered since then; only on the leader.
+    pub(super) fn all_reached_since(&self, since: Instant) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let mut others = metrics.heartbeat.iter().flatten().filter(|(id, _)| id.0 != self.me);
+        others.all(|(_, at)| at.is_some_and(|at| at.elapsed() <= since.elapsed()))
+    }
+
     /// How many more voters may fail before writes stop, by what this node sees.
     pub fn failures_tolerated(&self) -> usize {
         let barred = self.barred();

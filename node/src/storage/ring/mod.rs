@@ -347,8 +347,8 @@ impl RingStore {
         merging.await
     }
 
-    /// Removes records of a range that other nodes own now, unless the range no longer has this digest. A crash may
-    /// bring them back until [`Self::keep_removals`] has returned.
+    /// Removes records that were handed off, except those with pending merges. Does nothing if their range no longer has
+    /// this digest. A crash may bring them back until [`Self::keep_removals`] has returned.
     ///
     /// # Errors
     /// When the disk fails.
