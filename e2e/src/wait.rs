@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-/// 5 ms between two checks: shorter than anything measured here, and long enough not to load the machine.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The pause between two checks is a twentieth of the time waited so far, within these limits. So a long wait leaves the
+/// processor to the servers, and a measured time is at most 5 ms or 5 % too long.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Calls `look` until it returns a value, and returns that.
 ///
@@ -18,17 +20,17 @@ pub async fn eventually<T>(what: &str, within: Duration, look: impl AsyncFnMut()
 
 /// Calls `look` until it returns a value; `None` on a timeout.
 pub async fn until<T>(within: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + within;
+    let began = Instant::now();
     loop {
         // Check the time first: if this process is delayed, an attempt that began before the deadline may end long
         // after it.
-        let last = Instant::now() >= deadline;
+        let last = began.elapsed() >= within;
         if let Some(found) = look().await {
             return Some(found);
         }
         if last {
             return None;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep((began.elapsed() / 20).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
     }
 }
