@@ -33,6 +33,14 @@ async fn two_with(keys: &Keyring) -> [Node; 2] {
     [first, second]
 }
 
+/// Waits until both members have received several datagrams. Those from before a change of the keys have arrived by then.
+async fn exchange_datagrams(nodes: &[Node; 2]) {
+    for node in nodes {
+        let before = node.metrics().await.datagrams_received;
+        node.counts("more datagrams", |metrics| metrics.datagrams_received > before + 5).await;
+    }
+}
+
 /// Counters that must stay zero among members.
 fn broken(metrics: &Metrics) -> [u64; 3] {
     [metrics.swim.bad_seals, metrics.swim.replayed, metrics.streams_bad_seal]
@@ -169,7 +177,9 @@ async fn keys_change_while_members_run() {
     let mut far = within("the stream", nodes[0].streams.recv()).await.expect("it arrives").stream;
     let added = request(&old, Change::Add(Entry::Key(new.clone()))).await.expect("the key is valid");
     has(added, &[name(&old), name(&new)]);
+    exchange_datagrams(&nodes).await;
     has(request(&old, Change::Use(name(&new))).await.expect("the key is valid"), &[name(&new), name(&old)]);
+    exchange_datagrams(&nodes).await;
     on_old.write_all(b"on").await.expect("the old key is still valid");
     let mut two = [0; 2];
     within("the written bytes", far.read_exact(&mut two)).await.expect("the old key is still valid");
@@ -184,8 +194,7 @@ async fn keys_change_while_members_run() {
     let late = request(&old, Change::Add(Entry::Key(old.clone()))).await;
     assert!(matches!(late, Err(AskError::Open(OpenError::Closed { .. }))), "{late:?}");
 
-    let before = nodes[1].metrics().await.datagrams_received;
-    nodes[1].counts("more datagrams", |metrics| metrics.datagrams_received > before + 10).await;
+    exchange_datagrams(&nodes).await;
     for (node, unknown) in nodes.iter().zip([1, 0]) {
         node.sees(2, MemberState::Alive).await;
         let metrics = node.metrics().await;
