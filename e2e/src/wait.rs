@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The pause between two checks is a twentieth of the time waited so far, within these limits. So a long wait leaves the
-/// processor to the servers, and a measured time is at most 5 ms or 5 % too long.
+/// processor to the servers, and the pause adds at most 5 ms or 5 % to a measured time or a deadline.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 

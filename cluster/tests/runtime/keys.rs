@@ -33,7 +33,7 @@ async fn two_with(keys: &Keyring) -> [Node; 2] {
     [first, second]
 }
 
-/// Waits until both members have received several datagrams. Those from before a change of the keys have arrived by then.
+/// Waits until both members have received several datagrams. By then, all earlier datagrams have arrived.
 async fn exchange_datagrams(nodes: &[Node; 2]) {
     for node in nodes {
         let before = node.metrics().await.datagrams_received;
