@@ -46,6 +46,8 @@ struct Plan<'a> {
     copies: usize,
     /// The number of zones that each slot can be in.
     spread: usize,
+    /// Whether some zone has several nodes.
+    shares_zones: bool,
     slots: Vec<Vec<NodeNumber>>,
     /// For each node, how many replicas it still has to get; negative: to lose.
     missing: BTreeMap<NodeNumber, i64>,
@@ -55,9 +57,10 @@ impl<'a> Plan<'a> {
     fn new(candidates: &[Candidate<'a>], copies: usize, current: &[&[NodeNumber]]) -> Self {
         let zone = |Candidate { node, zone }: &Candidate<'a>| (*zone, zone.is_empty().then_some(*node));
         let zones: BTreeMap<_, _> = candidates.iter().map(|candidate| (candidate.node, zone(candidate))).collect();
-        let spread = zones.values().collect::<BTreeSet<_>>().len().min(copies);
-        let mut plan =
-            Self { zones, copies, spread, slots: Vec::with_capacity(current.len()), missing: BTreeMap::new() };
+        let count = zones.values().collect::<BTreeSet<_>>().len();
+        let (spread, shares_zones) = (count.min(copies), count < zones.len());
+        let slots = Vec::with_capacity(current.len());
+        let mut plan = Self { zones, copies, spread, shares_zones, slots, missing: BTreeMap::new() };
         for owners in current {
             let mut kept = Vec::with_capacity(copies);
             for node in *owners {
@@ -80,6 +83,9 @@ impl<'a> Plan<'a> {
     fn may_join(&self, owners: &[NodeNumber], node: NodeNumber) -> bool {
         if owners.len() >= self.copies || owners.contains(&node) {
             return false;
+        }
+        if !self.shares_zones {
+            return true;
         }
         let zone = |node: &NodeNumber| self.zones.get(node).copied();
         let all = owners.iter().chain([&node]).enumerate();
