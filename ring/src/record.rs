@@ -14,10 +14,12 @@
 //! This is the dotted version vector set of Almeida, Baquero, Gonçalves and others ("Scalable and Accurate Causality
 //! Tracking for Eventually Consistent Stores", 2014), with timestamps in place of counters.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use smallvec::SmallVec;
 
 /// The most concurrent values of a key. Only clients that write without reading reach this limit.
 pub const MAX_SIBLINGS: usize = 64;
@@ -58,13 +60,16 @@ pub struct Dot {
 }
 
 /// For each actor, up to which timestamp its writes are known.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct VersionVector(BTreeMap<Actor, u64>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize)]
+pub struct VersionVector(Pairs);
+
+/// Sorted, with one pair for each actor.
+type Pairs = SmallVec<[(Actor, u64); 2]>;
 
 impl VersionVector {
     /// Whether a write is known.
     pub fn covers(&self, dot: Dot) -> bool {
-        self.0.get(&dot.actor).is_some_and(|timestamp| *timestamp >= dot.timestamp)
+        self.0.binary_search_by_key(&dot.actor, |(actor, _)| *actor).is_ok_and(|at| self.0[at].1 >= dot.timestamp)
     }
 
     /// Whether every write that another vector knows is known.
@@ -74,26 +79,38 @@ impl VersionVector {
 
     /// Adds what another vector knows.
     pub fn merge(&mut self, other: &Self) {
-        for (actor, timestamp) in &other.0 {
-            let known = self.0.entry(*actor).or_default();
-            *known = (*known).max(*timestamp);
-        }
+        self.extend(other.iter());
     }
 
     /// The highest timestamp; 0 if there is none.
     pub fn latest(&self) -> u64 {
-        self.0.values().copied().max().unwrap_or_default()
+        self.iter().map(|(_, timestamp)| timestamp).max().unwrap_or_default()
     }
 
     /// The actors in order, and their timestamps.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, u64)> {
-        self.0.iter().map(|(actor, timestamp)| (*actor, *timestamp))
+        self.0.iter().copied()
+    }
+
+    /// Keeps the highest timestamp of each actor.
+    fn extend(&mut self, pairs: impl IntoIterator<Item = (Actor, u64)>) {
+        self.0.extend(pairs);
+        self.0.sort_unstable_by_key(|(actor, timestamp)| (*actor, Reverse(*timestamp)));
+        self.0.dedup_by_key(|(actor, _)| *actor);
     }
 }
 
 impl FromIterator<(Actor, u64)> for VersionVector {
     fn from_iter<I: IntoIterator<Item = (Actor, u64)>>(pairs: I) -> Self {
-        Self(pairs.into_iter().collect())
+        let mut vector = Self::default();
+        vector.extend(pairs);
+        vector
+    }
+}
+
+impl<'de> Deserialize<'de> for VersionVector {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Pairs::deserialize(deserializer).map(Self::from_iter)
     }
 }
 
@@ -118,28 +135,44 @@ pub struct Write {
 
 /// A value, and the write that it came with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Version {
+pub struct Version<V = Bytes> {
     /// Names this version.
     pub dot: Dot,
     /// The [`Write::id`].
     pub write: u64,
     /// `None`: the key was deleted.
-    pub value: Option<Bytes>,
+    pub value: Option<V>,
     /// The `Content-Type` for reads.
     pub content_type: Option<String>,
 }
 
 /// An owner's copy of a key. The default is that of a key that was never written.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct Record<V = Bytes> {
     vector: VersionVector,
     /// The latest first.
-    versions: Vec<Version>,
+    versions: SmallVec<[Version<V>; 1]>,
 }
 
 /// A key has [`MAX_SIBLINGS`] concurrent values already, or more than [`MAX_SIBLING_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManySiblings;
+
+impl Record<&[u8]> {
+    /// Shares the values with the bytes that this record was decoded from, without a copy.
+    ///
+    /// # Panics
+    /// When it was decoded from other bytes.
+    pub fn share(self, encoded: &Bytes) -> Record {
+        let share = |Version { dot, write, value, content_type }| Version {
+            dot,
+            write,
+            value: Option::map(value, |value| encoded.slice_ref(value)),
+            content_type,
+        };
+        Record { vector: self.vector, versions: self.versions.into_iter().map(share).collect() }
+    }
+}
 
 impl Record {
     /// Every write that this record knows.
@@ -185,13 +218,13 @@ impl Record {
         if kept.len() >= MAX_SIBLINGS || bytes > MAX_SIBLING_BYTES {
             return Err(TooManySiblings);
         }
-        self.versions.retain(keeps);
+        self.versions.retain(|version| keeps(version));
         // A client may have read from an owner that this one has not heard of.
         if let Some(seen) = &seen {
             self.vector.merge(seen);
         }
         let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
-        self.vector.0.insert(actor, dot.timestamp);
+        self.vector.extend([(actor, dot.timestamp)]);
         self.versions.push(Version { dot, write: id, value, content_type });
         self.sort();
         Ok(dot)
@@ -229,7 +262,7 @@ impl Record {
     /// Sorts the versions. Two owners may each apply a write that needs no majority; then the later version stays.
     fn sort(&mut self) {
         if self.versions.len() > 1 {
-            self.versions.sort_by_key(|version| std::cmp::Reverse(version.dot));
+            self.versions.sort_by_key(|version| Reverse(version.dot));
             let mut writes = BTreeSet::new();
             self.versions.retain(|version| writes.insert(version.write));
         }
@@ -238,6 +271,8 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -275,6 +310,17 @@ mod tests {
     }
 
     proptest! {
+        /// Up to 3.3.1, a vector was a map.
+        #[test]
+        fn a_vector_is_encoded_as_a_map(pairs in prop::collection::vec((0..6_u64, any::<u64>()), 0..9)) {
+            let mut map = BTreeMap::new();
+            for (actor, timestamp) in &pairs {
+                map.entry(*actor).and_modify(|known| *known = *timestamp.max(known)).or_insert(*timestamp);
+            }
+            let vector: VersionVector = postcard::from_bytes(&postcard::to_stdvec(&pairs).unwrap()).unwrap();
+            prop_assert_eq!(postcard::to_stdvec(&vector), postcard::to_stdvec(&map));
+        }
+
         #[test]
         fn a_record_keeps_what_no_writer_has_replaced(events in prop::collection::vec(event(), 1..60)) {
             let mut copies = vec![(Record::default(), Model::default()); COPIES];

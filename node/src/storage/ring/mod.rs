@@ -31,6 +31,7 @@ use muster_cluster::world::spawn_blocking;
 use muster_ring::layout::LEAST_RANGES;
 use muster_ring::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
 use parking_lot::Mutex;
+use serde::Deserialize;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -387,14 +388,14 @@ impl RingStore {
 impl Shared {
     fn get(&self, key: &RingKey) -> Result<Record, StateError> {
         let row = self.cache.get_or_read(&key.0, || self.generation.engine()?.get(&key.0))?;
-        row.map_or_else(|| Ok(Record::default()), |row| self.parse(&row))
+        row.map_or_else(|| Ok(Record::default()), |row| Ok(self.parse::<Record<&[u8]>>(&row)?.share(&row)))
     }
 
     fn latest(&self, waiting: &Waiting, key: &RingKey) -> Result<Record, StateError> {
         waiting.records.get(key).map_or_else(|| self.get(key), |(_, record)| Ok(record.clone()))
     }
 
-    fn parse(&self, value: &[u8]) -> Result<Record, StateError> {
+    fn parse<'a, R: Deserialize<'a>>(&self, value: &'a [u8]) -> Result<R, StateError> {
         let unreadable = |_| StateError(format!("{}: a record cannot be read", self.generation.dir.display()));
         postcard::from_bytes(value).map_err(unreadable)
     }
