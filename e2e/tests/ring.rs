@@ -202,18 +202,35 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
     .await;
 }
 
+/// The sum of a metric over all nodes.
+async fn total(cluster: &Cluster, metric: &str) -> u64 {
+    let mut total = 0;
+    for node in &cluster.nodes {
+        total += node.metric::<u64>(&cluster.http, metric).await.unwrap();
+    }
+    total
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_moves_no_value_between_equal_owners() {
+    let (cluster, value) = (Cluster::start(3).await, "x".repeat(500_000));
+    put(&cluster, 0, "key", "first").await;
+    settled(&cluster, 3).await;
+    cluster.http.put(at(&cluster, 0, "/d/photo"), value.as_str()).query("w", "all").ok().await;
+    let before = total(&cluster, "muster_peer_bytes_received_total").await;
+    for node in 0..3 {
+        let read = cluster.http.get(at(&cluster, node, "/d/photo")).query("r", "all").ok().await;
+        assert!(read.body == value.as_bytes() && read.header("muster-copies") == Some("3/3"));
+    }
+    let moved = total(&cluster, "muster_peer_bytes_received_total").await - before;
+    assert!(moved < value.len() as u64, "{moved} bytes");
+}
+
 /// Writes, reads and deletes 40 keys. Returns how many requests the nodes have forwarded meanwhile.
 async fn forwarded(cluster: &Cluster, client: &Client) -> u64 {
-    let total = async || {
-        let mut total = 0;
-        for node in &cluster.nodes {
-            total += node.metric::<u64>(&cluster.http, "muster_ring_forwarded_requests_total").await.unwrap();
-        }
-        total
-    };
-    let before = total().await;
+    let before = total(cluster, "muster_ring_forwarded_requests_total").await;
     use_keys(client).await;
-    total().await - before
+    total(cluster, "muster_ring_forwarded_requests_total").await - before
 }
 
 async fn use_keys(client: &Client) {

@@ -14,7 +14,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -138,6 +138,11 @@ pub(crate) fn put<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) ->
     let length = u32::try_from(length).map_err(|_| invalid(format!("a message of {length} bytes")))?;
     buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
     Ok(())
+}
+
+/// Decodes the last field of a body, which older releases neither send nor read.
+pub(crate) fn if_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(body: D) -> Result<Option<T>, D::Error> {
+    Ok(Option::deserialize(body).unwrap_or(None))
 }
 
 /// Empties a buffer for the next frame. Memory for a long frame is released after a short one, and kept between long

@@ -5,13 +5,14 @@
 //! be sent.
 
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::TypeConfig;
 use crate::kv::{Outcome, Write};
+use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// Log entries and heartbeats. The cluster library keeps the lower kinds for itself.
@@ -87,10 +88,6 @@ pub(crate) struct FollowerState {
     pub(crate) term: u64,
     /// The index of the last entry that it has applied.
     pub(crate) applied: u64,
-}
-
-fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<FollowerState>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 /// A voter's report of its own disk.

@@ -34,6 +34,8 @@ struct Running<'a> {
     attempt: Option<Attempt>,
     began: Instant,
     operation: Operation,
+    /// In a read, this node's copy. Other owners send theirs only if it differs.
+    own: Option<Record>,
     /// Requests to other owners that are under way.
     asked: Vec<Asked>,
     /// This node's own copy on its way to the disk: the round, and the reply afterwards.
@@ -99,8 +101,8 @@ impl Ring {
         let is_away = |node: &NodeNumber| self.live_id(&layout, *node).is_none();
         let coordinator = Coordinator { me, away: slot.readers().iter().copied().filter(is_away).collect() };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let (horizon, asked, storing, reasons) = (layout.horizon, Vec::new(), None, Vec::new());
-        Running { ring: self, store, layout, horizon, me, key, attempt, began, operation, asked, storing, reasons }
+        let (horizon, own, asked, storing, reasons) = (layout.horizon, None, Vec::new(), None, Vec::new());
+        Running { ring: self, store, layout, horizon, me, key, attempt, began, operation, own, asked, storing, reasons }
             .run(deadline)
             .await
     }
@@ -154,7 +156,8 @@ impl Running<'_> {
     fn read(&mut self, owner: NodeNumber, votes: bool) {
         let (epoch, attempt) = (self.operation.epoch(), self.attempt());
         if owner != self.me {
-            return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes });
+            let digest = self.own.as_ref().map(|own| self.key.digest(own));
+            return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
         }
         // An earlier attempt may have the votes of owners that this one does not ask.
         let spans_a_move = |attempt: Attempt| attempt.number != 0 && self.ring.layouts.used_before(attempt.age) < epoch;
@@ -162,6 +165,9 @@ impl Running<'_> {
             true => RingAnswer::Copy(Record::default(), Recall::Unsure),
             false => self.ring.own_copy(&self.store, epoch, &self.key, attempt, votes),
         };
+        if let (RingAnswer::Copy(own, _), None) = (&answer, attempt) {
+            self.own = Some(own.clone());
+        }
         let reply = self.reply(owner, Ok(answer));
         self.operation.handle(owner, self.operation.round(), reply);
     }
@@ -230,6 +236,7 @@ impl Running<'_> {
     fn reply(&mut self, owner: NodeNumber, answer: Result<RingAnswer, RpcError>) -> Reply {
         match answer {
             Ok(RingAnswer::Copy(record, recall)) => Reply::Copy(record, recall),
+            Ok(RingAnswer::Same) if let Some(own) = &self.own => Reply::Copy(own.clone(), Recall::New),
             Ok(RingAnswer::Stored) => Reply::Stored,
             Ok(RingAnswer::Later) => Reply::Later,
             Ok(RingAnswer::Failed(why)) => {

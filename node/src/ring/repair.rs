@@ -164,7 +164,7 @@ impl Comparison<'_> {
         }
         let name = key.name();
         let Some(epoch) = self.ring.epoch_of(&name, self.me) else { return Ok((false, false)) };
-        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false };
+        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
         let Ok(RingAnswer::Copy(theirs, _)) = self.ring.calls.call(self.id, read, ANSWER).await else {
             return Ok((false, false));
         };

@@ -28,7 +28,9 @@ impl Ring {
     pub(super) async fn answer(&self, call: RingCall) -> RingAnswer {
         let answer = match call {
             RingCall::Ping => Ok(RingAnswer::Pong),
-            RingCall::Read { epoch, key, attempt, votes } => self.read_copy(epoch, &key, attempt, votes).await,
+            RingCall::Read { epoch, key, attempt, votes, digest } => {
+                self.read_copy(epoch, &key, attempt, votes, digest).await
+            }
             RingCall::Figures => Ok(self.own_figures()),
             RingCall::Store { horizon, epoch, key, record, offered } => {
                 self.store_copy(horizon, epoch, &key, &record, offered).await
@@ -64,9 +66,14 @@ impl Ring {
         key: &[u8],
         attempt: Option<Attempt>,
         votes: bool,
+        digest: Option<u64>,
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
-        Ok(self.own_copy(&*self.store().await?, epoch, &self.ring_key(key), attempt, votes))
+        let (store, key) = (self.store().await?, self.ring_key(key));
+        Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
+            RingAnswer::Copy(copy, Recall::New) if digest == Some(key.digest(&copy)) => RingAnswer::Same,
+            answer => answer,
+        })
     }
 
     /// This node's copy of a key. A read gets what is on the disk, and a write also what is on its way there.

@@ -349,8 +349,8 @@ impl Ring {
         let Some(slot) = layout.slot(layout.hash(key)) else { return Vec::new() };
         let ask = async |node: NodeNumber| {
             let id = self.live_id(layout, node)?;
-            let call =
-                RingCall::Read { epoch: slot.epoch, key: Bytes::copy_from_slice(key), attempt: None, votes: false };
+            let key = Bytes::copy_from_slice(key);
+            let call = RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None };
             let RingAnswer::Copy(mut copy, _) = self.ask(id, call, ANSWER).await? else { return None };
             copy.forget_deletes(layout.horizon);
             Some(copy)

@@ -8,6 +8,7 @@ use muster_ring::quorum::Consistency;
 use muster_ring::{Attempt, NodeNumber, Recall, Record, VersionVector};
 use serde::{Deserialize, Serialize};
 
+use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// The kind of the connections.
@@ -23,7 +24,15 @@ pub(crate) enum RingCall {
     Ping,
     /// Asks an owner for its copy of a key. With `attempt`, the owner also says whether it recalls that write.
     /// With `votes`, it is also asked to vote for the attempt.
-    Read { epoch: u64, key: Bytes, attempt: Option<Attempt>, votes: bool },
+    Read {
+        epoch: u64,
+        key: Bytes,
+        attempt: Option<Attempt>,
+        votes: bool,
+        /// The digest of the caller's copy. If the owner's copy has it too, the answer is [`RingAnswer::Same`].
+        #[serde(deserialize_with = "if_present")]
+        digest: Option<u64>,
+    },
     /// Asks an owner to merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
     ///
     /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
@@ -116,6 +125,8 @@ pub(crate) enum RingAnswer {
         hints: u64,
         compared_ms: Option<u64>,
     },
+    /// The owner has the same copy as the caller.
+    Same,
 }
 
 /// A key after a request.
@@ -181,5 +192,20 @@ impl Request for RingCall {
             Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }, _) => value.len(),
             _ => 0,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_work_with_nodes_of_3_3_1() {
+        let old = [1, 7, 1, b'k', 0, 0];
+        assert!(matches!(postcard::from_bytes(&old), Ok(RingCall::Read { epoch: 7, digest: None, .. })));
+        let read = RingCall::Read { epoch: 7, key: "k".into(), attempt: None, votes: false, digest: Some(9) };
+        let sent = postcard::to_stdvec(&read).unwrap();
+        assert!(sent.starts_with(&old), "an older node ignores the rest");
+        assert!(matches!(postcard::from_bytes(&sent), Ok(RingCall::Read { digest: Some(9), .. })));
     }
 }

@@ -29,7 +29,7 @@ impl RingKey {
     }
 
     /// Identifies the versions of a record, with its key. An unknown key has 0.
-    pub(super) fn digest(&self, record: &Record) -> u64 {
+    pub fn digest(&self, record: &Record) -> u64 {
         let dots = record.versions().iter().map(|version| (version.dot.actor, version.dot.timestamp));
         record.vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {
             xxh3_64_with_seed([self.hash(), actor.0, timestamp].map(u64::to_le_bytes).as_flattened(), digest)
