@@ -157,7 +157,7 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
                 return Ok(false);
             }
             store.settle().await?;
-            let records = ring.throttle.run(|| store.versions(range)).await?;
+            let records = store.versions(range).await?;
             ring.throttle.spend(records.len() * LEAST).await;
             let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
             if join_all(given).await.contains(&false) {

@@ -133,7 +133,7 @@ impl Comparison<'_> {
                     break;
                 }
             };
-            let mut own = self.ring.throttle.run(|| self.store.versions(*range)).await?;
+            let mut own = self.store.versions(*range).await?;
             self.ring.throttle.spend(own.len() * LEAST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {
@@ -211,7 +211,7 @@ impl Ring {
         let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
         let versions = match store.digest(range)? == digest {
             true => None,
-            false => Some(store.versions(range)?.into_iter().map(named).collect()),
+            false => Some(store.versions(range).await?.into_iter().map(named).collect()),
         };
         // The other node may remove its own copies. So these have to be on the disk.
         store.settle().await?;

@@ -20,7 +20,7 @@ use crate::storage::in_place;
 use crate::storage::ring::{Offer, RingKey, RingStore};
 use crate::storage::state::StateError;
 
-/// 32 KiB: requests wait while a page is read or merged.
+/// 32 KiB: requests wait while a page is merged.
 const PAGE: usize = 32 << 10;
 
 impl Ring {
@@ -146,7 +146,7 @@ impl Ring {
             timeout(ANSWER, store.settle()).await.map_err(|_| StateError("its disk does not answer".to_owned()))??;
         }
         let after = after.map(|key| self.ring_key(&key));
-        let (records, more) = self.throttle.run(|| store.page(layout.hashes(slot), after.as_ref(), PAGE)).await?;
+        let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE).await?;
         let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
         self.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
         Ok(RingAnswer::Page { records, more })

@@ -90,7 +90,7 @@ impl SimulatedRing {
         }
         let store = self.0.store().await.map_err(|error| error.0)?;
         store.settle().await.map_err(|error| error.0)?;
-        let (records, _) = store.page((0, None), None, usize::MAX).map_err(|error| error.0)?;
+        let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.0)?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
     }
@@ -105,7 +105,7 @@ impl SimulatedRing {
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
         let lose =
             |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
-        store.versions(range).and_then(lose).map_err(|error| error.0)
+        store.versions(range).await.and_then(lose).map_err(|error| error.0)
     }
 
     /// Follows the layout that this node uses.

@@ -461,6 +461,11 @@ pub(crate) fn in_place<T>(run: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Lets requests go before the calling thread. Linux changes only this thread. If that fails, it runs like the others.
+fn low_priority() {
+    let _: Result<_, _> = rustix::process::nice(10);
+}
+
 /// Locks a data dir until the file is dropped.
 pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join("lock");

@@ -13,6 +13,7 @@ mod journal;
 mod member;
 mod ranges;
 mod rows;
+mod scanner;
 #[cfg(test)]
 mod tests;
 
@@ -40,7 +41,8 @@ use self::journal::{Batch, Merged};
 pub use self::member::RingMember;
 pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
-use self::rows::{TOMBSTONE, listed, tombstone};
+use self::rows::{KEY, TOMBSTONE, listed, tombstone};
+use self::scanner::Scanner;
 use super::log::{Log, LogOptions};
 use super::state::{Cache, Engine, Generation, StateError};
 use super::{OpenError, StorageOptions};
@@ -59,6 +61,7 @@ pub struct RingStore {
     /// Wakes the task that writes the batches. The task ends when this is dropped.
     wake: mpsc::Sender<()>,
     writing: JoinHandle<()>,
+    scanner: Scanner,
 }
 
 struct Shared {
@@ -164,10 +167,11 @@ impl RingStore {
             _in_use: in_use,
         };
         shared.replay().map_err(|error| OpenError::Damaged(error.0))?;
+        let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
         let writing = tokio::spawn(journal::run(shared.clone(), woken));
-        Ok(Self { shared, number: member.number, member: Mutex::new(member), wake, writing })
+        Ok(Self { shared, number: member.number, member: Mutex::new(member), wake, writing, scanner })
     }
 
     /// Closes the files, once everything that was merged is applied.
@@ -333,7 +337,7 @@ impl RingStore {
     /// When the disk fails.
     pub fn is_empty(&self) -> Result<bool, StateError> {
         let is_waiting = !self.shared.waiting.lock().records.is_empty();
-        Ok(!is_waiting && self.page((0, None), None, 0)?.0.is_empty())
+        Ok(!is_waiting && self.shared.generation.engine()?.snapshot().prefix(&[KEY]).next().transpose()?.is_none())
     }
 
     /// Waits until everything that was merged before is readable.

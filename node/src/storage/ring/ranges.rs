@@ -8,7 +8,7 @@ use muster_ring::{HashRange, Record};
 
 use super::rows::{LISTED, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, Shared, Waiting};
-use crate::storage::state::StateError;
+use crate::storage::state::{Snapshot, StateError};
 
 /// The keys of a range, each with the digest of its record.
 pub type Versions = BTreeMap<RingKey, u64>;
@@ -18,13 +18,21 @@ pub fn range_digest(versions: &Versions) -> u64 {
     versions.values().fold(0, |all, digest| all ^ digest)
 }
 
+/// A range as it was at one moment.
+struct FrozenRange {
+    range: HashRange,
+    snapshot: Snapshot,
+    /// Merges that the snapshot may lack.
+    waiting: Versions,
+}
+
 impl RingStore {
     /// Records in the order of their hashes, from the first one or after a key. The page ends with the first record
     /// that takes it beyond `limit` bytes. Also returns whether there are more.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn page(
+    pub async fn page(
         &self,
         hashes: Hashes,
         after: Option<&RingKey>,
@@ -32,17 +40,20 @@ impl RingStore {
     ) -> Result<(Vec<(RingKey, Record)>, bool), StateError> {
         let (start, end) = key_rows(hashes);
         let start = after.map_or(Bound::Included(start), |key| Bound::Excluded(key.0.to_vec()));
-        let range = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&end[..]));
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        for row in self.shared.generation.engine()?.snapshot().range(range) {
-            let (key, value) = row?;
-            if bytes > limit {
-                return Ok((records, true));
+        let (shared, snapshot) = (self.shared.clone(), self.shared.generation.engine()?.snapshot());
+        let scan = move || {
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for row in snapshot.range((start.as_ref().map(Vec::as_slice), Bound::Excluded(&end[..]))) {
+                let (key, value) = row?;
+                if bytes > limit {
+                    return Ok((records, true));
+                }
+                bytes += key.len() + value.len();
+                records.push((RingKey(Bytes::copy_from_slice(&key)), shared.parse(&value)?));
             }
-            bytes += key.len() + value.len();
-            records.push((RingKey(Bytes::copy_from_slice(&key)), self.shared.parse(&value)?));
-        }
-        Ok((records, false))
+            Ok((records, false))
+        };
+        self.scanner.run(scan).await
     }
 
     /// Keys with a value that begin with `prefix`, in order, after `after`. `owns` chooses them by their hashes. At most
@@ -96,8 +107,9 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
-        self.shared.versions(&self.shared.waiting.lock(), range)
+    pub async fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
+        let (shared, frozen) = (self.shared.clone(), self.shared.freeze(&self.shared.waiting.lock(), range)?);
+        self.scanner.run(move || shared.versions(frozen)).await
     }
 }
 
@@ -109,7 +121,7 @@ impl Shared {
         if let Some(Some((digest, _))) = waiting.digests.get(range.number) {
             return Ok(*digest);
         }
-        let versions = self.versions(waiting, range)?;
+        let versions = self.versions(self.freeze(waiting, range)?)?;
         let digest = range_digest(&versions);
         if let Some(kept) = waiting.digests.get_mut(range.number) {
             *kept = Some((digest, versions.values().filter(|digest| **digest != 0).count() as u64));
@@ -117,18 +129,22 @@ impl Shared {
         Ok(digest)
     }
 
-    fn versions(&self, waiting: &Waiting, range: HashRange) -> Result<Versions, StateError> {
+    fn freeze(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
+        let waiting = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
+        let waiting = waiting.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
+        Ok(FrozenRange { range, snapshot: self.generation.engine()?.snapshot(), waiting })
+    }
+
+    fn versions(&self, FrozenRange { range, snapshot, waiting }: FrozenRange) -> Result<Versions, StateError> {
         let (first, end) = key_rows(range.bounds());
         let mut versions = BTreeMap::new();
-        for row in self.generation.engine()?.snapshot().range((Bound::Included(&first[..]), Bound::Excluded(&end[..])))
-        {
+        for row in snapshot.range(&first[..]..&end[..]) {
             let (key, value) = row?;
             let key = RingKey(Bytes::copy_from_slice(&key));
             let digest = key.digest(&self.parse(&value)?);
             versions.insert(key, digest);
         }
-        let waiting = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
-        versions.extend(waiting.map(|(key, (_, record))| (key.clone(), key.digest(record))));
+        versions.extend(waiting);
         Ok(versions)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use muster_ring::{Actor, Write};
 use uuid::Uuid;
 
@@ -42,11 +43,11 @@ async fn deletes_are_forgotten_behind_the_horizon() {
     assert_eq!((store.oldest_tombstone().unwrap(), store.get(&keys[0]).unwrap()), (Some(50), deleted.clone()));
     store.forget_deletes(51).await.unwrap();
     assert_eq!(store.oldest_tombstone().unwrap(), None);
-    assert_eq!(store.page((0, None), None, usize::MAX).unwrap().0, [(keys[1].clone(), again)]);
+    assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0, [(keys[1].clone(), again)]);
     // Another owner may still have the tombstone.
     store.merge(keys[0].clone(), &deleted).unwrap().await.unwrap();
     assert_eq!(store.get(&keys[0]).unwrap(), Record::default());
-    assert_eq!(store.versions(HashRange::of(0, 4096)).unwrap(), BTreeMap::new());
+    assert_eq!(store.versions(HashRange::of(0, 4096)).await.unwrap(), BTreeMap::new());
     assert!(!store.is_empty().unwrap());
     assert_eq!(store.keys(b"", None, 10, |_| true).unwrap(), (vec![Bytes::from("k")], false));
 }
@@ -109,9 +110,9 @@ async fn merged_records_survive_a_restart() {
     store.close().await;
     let store = open(dir.path());
     assert_eq!(store.get(&keys[7]).unwrap().versions().len(), 2);
-    let (page, more) = store.page((10 << 56, Some(20 << 56)), None, usize::MAX).unwrap();
+    let (page, more) = store.page((10 << 56, Some(20 << 56)), None, usize::MAX).await.unwrap();
     assert_eq!((page.len(), more), (10, false));
-    let (rest, more) = store.page((10 << 56, Some(20 << 56)), Some(&page[3].0), 1).unwrap();
+    let (rest, more) = store.page((10 << 56, Some(20 << 56)), Some(&page[3].0), 1).await.unwrap();
     assert_eq!((rest, more), (page[4..5].to_vec(), true));
     let ranges = |count| (0..count).map(move |number| HashRange { number, count });
     let digests = |store: &RingStore| ranges(4096).map(|range| store.digest(range).unwrap()).collect::<Vec<_>>();
@@ -120,7 +121,8 @@ async fn merged_records_survive_a_restart() {
     assert_eq!(halves.chunks(2).map(|halves| halves[0] ^ halves[1]).collect::<Vec<_>>(), before);
     store.merge(keys[60].clone(), &record(3, "green")).unwrap().await.unwrap();
     assert_ne!(digests(&store), before);
-    let handed_off = ranges(4096).take(800).map(|range| (range, store.versions(range).unwrap())).collect::<Vec<_>>();
+    let handed_off =
+        join_all(ranges(4096).take(800).map(async |range| (range, store.versions(range).await.unwrap()))).await;
     store.merge(keys[20].clone(), &record(4, "white")).unwrap().await.unwrap();
     for (range, records) in handed_off {
         store.remove(range, range_digest(&records), records).unwrap();
@@ -129,8 +131,8 @@ async fn merged_records_survive_a_restart() {
     store.shared.waiting.lock().digests.fill(None);
     assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
     assert_eq!(store.records(), Some(51));
-    assert_eq!(store.page((0, None), None, usize::MAX).unwrap().0.len(), 51, "one has changed meanwhile");
+    assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "one has changed meanwhile");
     store.keep_removals().await.unwrap();
     store.close().await;
-    assert_eq!(open(dir.path()).page((0, None), None, usize::MAX).unwrap().0.len(), 51, "the others stay away");
+    assert_eq!(open(dir.path()).page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "the others stay away");
 }

@@ -179,16 +179,16 @@ impl Engine {
     /// Starts the threads. A simulated world has none.
     fn start(&mut self) -> std::io::Result<()> {
         #[cfg(not(simulated))]
-        // Requests come before merges.
-        for (name, nice, step) in [
-            ("state-flush", 0, Shared::flush as fn(&Shared) -> _),
-            ("state-merge", 10, Shared::merge_some),
-            ("state-history", 0, |shared| Ok(shared.events.sync_beyond(0).map(|()| false)?)),
+        for (name, can_wait, step) in [
+            ("state-flush", false, Shared::flush as fn(&Shared) -> _),
+            ("state-merge", true, Shared::merge_some),
+            ("state-history", false, |shared| Ok(shared.events.sync_beyond(0).map(|()| false)?)),
         ] {
             let shared = self.shared.clone();
             self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-                // Linux changes only the calling thread. Without the right to do so, it runs like the others.
-                let _: Result<_, _> = rustix::process::nice(nice);
+                if can_wait {
+                    crate::storage::low_priority();
+                }
                 shared.work(step);
             })?);
         }
