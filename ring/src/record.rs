@@ -94,7 +94,13 @@ impl VersionVector {
 
     /// Keeps the highest timestamp of each actor.
     fn extend(&mut self, pairs: impl IntoIterator<Item = (Actor, u64)>) {
-        self.0.extend(pairs);
+        let sorted = self.0.len();
+        for (actor, timestamp) in pairs {
+            match self.0[..sorted].binary_search_by_key(&actor, |(actor, _)| *actor) {
+                Ok(at) => self.0[at].1 = self.0[at].1.max(timestamp),
+                Err(_) => self.0.push((actor, timestamp)),
+            }
+        }
         self.0.sort_unstable_by_key(|(actor, timestamp)| (*actor, Reverse(*timestamp)));
         self.0.dedup_by_key(|(actor, _)| *actor);
     }
@@ -110,7 +116,8 @@ impl FromIterator<(Actor, u64)> for VersionVector {
 
 impl<'de> Deserialize<'de> for VersionVector {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Pairs::deserialize(deserializer).map(Self::from_iter)
+        let pairs = Pairs::deserialize(deserializer)?;
+        Ok(if pairs.is_sorted_by(|one, next| one.0 < next.0) { Self(pairs) } else { Self::from_iter(pairs) })
     }
 }
 
@@ -147,6 +154,8 @@ pub struct Version<V = Bytes> {
 }
 
 /// An owner's copy of a key. The default is that of a key that was never written.
+///
+/// `V` is the type of a value. It is `&[u8]` only while a row is decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record<V = Bytes> {
     vector: VersionVector,
@@ -159,10 +168,10 @@ pub struct Record<V = Bytes> {
 pub struct TooManySiblings;
 
 impl Record<&[u8]> {
-    /// Shares the values with the bytes that this record was decoded from, without a copy.
+    /// Converts the borrowed values into slices of `encoded`, without copying them.
     ///
     /// # Panics
-    /// When it was decoded from other bytes.
+    /// When the record was not decoded from `encoded`.
     pub fn share(self, encoded: &Bytes) -> Record {
         let share = |Version { dot, write, value, content_type }| Version {
             dot,

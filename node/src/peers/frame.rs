@@ -140,7 +140,7 @@ pub(crate) fn put<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) ->
     Ok(())
 }
 
-/// Decodes the last field of a body, which older releases neither send nor read.
+/// Decodes a last field that older releases do not send. A missing or malformed field is `None`.
 pub(crate) fn if_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(body: D) -> Result<Option<T>, D::Error> {
     Ok(Option::deserialize(body).unwrap_or(None))
 }

@@ -71,7 +71,9 @@ impl Ring {
         self.catch_up(epoch).await?;
         let (store, key) = (self.store().await?, self.ring_key(key));
         Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
-            RingAnswer::Copy(copy, Recall::New) if digest == Some(key.digest(&copy)) => RingAnswer::Same,
+            RingAnswer::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
+                RingAnswer::Same
+            }
             answer => answer,
         })
     }

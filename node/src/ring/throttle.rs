@@ -43,7 +43,7 @@ impl Throttle {
         }
     }
 
-    /// Runs a change of many records. Such work takes at most half of the time, because the same thread answers requests.
+    /// Runs work that changes many records. It gets at most half of the time, because the thread also answers requests.
     pub(super) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         // Tasks do not queue. The first in a queue could block all others, for example while its peer does not read.
         while let Some(rested) = self.rests_until() {

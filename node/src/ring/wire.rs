@@ -29,7 +29,7 @@ pub(crate) enum RingCall {
         key: Bytes,
         attempt: Option<Attempt>,
         votes: bool,
-        /// The digest of the caller's copy. If the owner's copy has it too, the answer is [`RingAnswer::Same`].
+        /// The digest of the caller's copy. An owner whose copy has the same digest answers [`RingAnswer::Same`].
         #[serde(deserialize_with = "if_present")]
         digest: Option<u64>,
     },

@@ -461,7 +461,7 @@ pub(crate) fn in_place<T>(run: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Lets requests go before the calling thread. Linux changes only this thread. If that fails, it runs like the others.
+/// Lowers the priority of the calling thread, so that requests run first. If that fails, the priority stays as it is.
 fn low_priority() {
     let _: Result<_, _> = rustix::process::nice(10);
 }

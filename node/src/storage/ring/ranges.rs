@@ -23,7 +23,7 @@ struct FrozenRange {
     range: HashRange,
     snapshot: Snapshot,
     /// Merges that the snapshot may lack.
-    waiting: Versions,
+    pending: Versions,
 }
 
 impl RingStore {
@@ -130,12 +130,12 @@ impl Shared {
     }
 
     fn freeze(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
-        let waiting = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
-        let waiting = waiting.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
-        Ok(FrozenRange { range, snapshot: self.generation.engine()?.snapshot(), waiting })
+        let in_range = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
+        let pending = in_range.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
+        Ok(FrozenRange { range, snapshot: self.generation.engine()?.snapshot(), pending })
     }
 
-    fn versions(&self, FrozenRange { range, snapshot, waiting }: FrozenRange) -> Result<Versions, StateError> {
+    fn versions(&self, FrozenRange { range, snapshot, pending }: FrozenRange) -> Result<Versions, StateError> {
         let (first, end) = key_rows(range.bounds());
         let mut versions = BTreeMap::new();
         for row in snapshot.range(&first[..]..&end[..]) {
@@ -144,7 +144,7 @@ impl Shared {
             let digest = key.digest(&self.parse(&value)?);
             versions.insert(key, digest);
         }
-        versions.extend(waiting);
+        versions.extend(pending);
         Ok(versions)
     }
 }

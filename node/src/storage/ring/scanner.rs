@@ -1,4 +1,4 @@
-//! The thread for long reads. It has a low priority, so moves and repairs take the processor time that requests leave.
+//! The thread for long reads. It has a low priority, so it uses mostly idle processor time.
 //!
 //! A scan reads a snapshot. It must not take the store's locks, because requests would then wait for this thread.
 
@@ -14,7 +14,7 @@ use crate::storage::state::StateError;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Runs scans one after the other. Callers wait for their results, which bounds the queue. A simulation has no thread.
+/// Runs scans one after the other. Each caller queues one scan at a time. A simulation has no thread.
 pub(super) struct Scanner(Option<(Sender<Job>, JoinHandle<()>)>);
 
 impl Scanner {
