@@ -23,6 +23,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use lsm_tree::compaction::{CompactionStrategy, Leveled};
+use lsm_tree::config::PinningPolicy;
 use lsm_tree::range::prefix_to_range;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, InternalValue, SequenceNumberCounter, Slice, ValueType,
@@ -135,8 +136,13 @@ impl Engine {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let (numbers, pace) = (SequenceNumberCounter::default(), Pace::new(dir.join("tables")));
         let events = Arc::new(EventLog::new(dir.join("history")));
+        // Below level 0, a table's index and filter are split into blocks of 4 KiB. Whole ones can take megabytes, and
+        // each lookup would read them again once they exceed the cache.
+        let split = || PinningPolicy::new([false, true]);
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCKS_SHARE)))
+            .index_block_partitioning_policy(split())
+            .filter_block_partitioning_policy(split())
             .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES))))
             .with_compaction_filter_factory(Some(Arc::new(Merges {
                 pace: pace.clone(),
@@ -560,5 +566,30 @@ impl Drop for Engine {
                 log::error!("{}: a thread of the state engine panicked", self.shared.dir.display());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Bytes that this thread has read from files.
+    fn bytes_read() -> u64 {
+        let io = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).unwrap()
+    }
+
+    #[test]
+    fn a_lookup_reads_little_of_a_large_table() {
+        const ROWS: u32 = 100_000;
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+        engine.ingest(|write| (0..ROWS).try_for_each(|row| write(&row.to_be_bytes(), &[7; 100]))).unwrap();
+        let before = bytes_read();
+        for row in (0..ROWS).step_by(ROWS as usize / 100) {
+            assert!(engine.get(&row.to_be_bytes()).unwrap().is_some());
+        }
+        let each = (bytes_read() - before) / 100;
+        assert!(each < 16 << 10, "{each} bytes for each lookup");
     }
 }
