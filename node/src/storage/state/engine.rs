@@ -136,8 +136,8 @@ impl Engine {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let (numbers, pace) = (SequenceNumberCounter::default(), Pace::new(dir.join("tables")));
         let events = Arc::new(EventLog::new(dir.join("history")));
-        // Below level 0, a table's index and filter are split into blocks of 4 KiB. Whole ones can take megabytes, and
-        // each lookup would read them again once they exceed the cache.
+        // Merged and ingested tables split their index and filter into blocks of 4 KiB. A whole filter can exceed the
+        // cache, and each lookup would then read it again.
         let split = || PinningPolicy::new([false, true]);
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCKS_SHARE)))
@@ -591,5 +591,7 @@ mod tests {
         }
         let each = (bytes_read() - before) / 100;
         assert!(each < 16 << 10, "{each} bytes for each lookup");
+        let found = (0..ROWS + 9).filter(|row| engine.get(&row.to_be_bytes()).unwrap().is_some()).count();
+        assert_eq!((found, engine.snapshot().prefix(&[0, 0]).count()), (ROWS as usize, 1 << 16), "across all blocks");
     }
 }
