@@ -8,4 +8,4 @@ resources:
   - network-policy.yaml
 images:
   - name: muster/node
-    newTag: 3.3.1
+    newTag: 3.3.2

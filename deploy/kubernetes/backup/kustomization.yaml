@@ -5,4 +5,4 @@ resources:
   - cronjob.yaml
 images:
   - name: muster/node
-    newTag: 3.3.1
+    newTag: 3.3.2
