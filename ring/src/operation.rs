@@ -331,8 +331,10 @@ impl Operation {
         }
         // At the switch, the votes must overlap those of the steps before and after it, so both groups vote.
         let switches = self.slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);
+        // A repeated write probably has a silent owner. An offer to it would stay in doubt, so the dot could not change.
+        let is_repeated = self.write.as_ref().is_some_and(|write| write.is_repeated);
         let readers = self.slot.readers().len();
-        if !switches && readers <= 3 && self.consistency.needed(readers) == 2 {
+        if !switches && !is_repeated && readers <= 3 && self.consistency.needed(readers) == 2 {
             self.phase = Phase::Offer;
             return self.after_refusal();
         }

@@ -60,6 +60,31 @@ fn a_write_counts_once_if_its_coordinator_dies() {
     assert!(acked.iter().all(|value| found.contains(value)), "{acked:?}, {found:?}");
 }
 
+/// The second owner cannot hear the first one, so it repeats a write itself. Meanwhile the first owner gives the third one
+/// newer versions. Then it fails, so no further attempt could get its vote.
+#[test]
+fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
+    /// Longer than the scene.
+    const LATE: Millis = 5_000;
+    let cluster = &mut start(3, 3);
+    let [first, second, third] = owners(cluster);
+    // This opens the connections.
+    for node in [first, second] {
+        client(cluster, Consistency::All).begin(cluster, node, "key", None).wait(cluster);
+    }
+    for (one, other, delay) in [(first, second, LATE), (second, third, 30)] {
+        set_delay(cluster, one, other, delay);
+        set_delay(cluster, other, one, delay);
+    }
+    let (answer, end) = (begin(cluster, second, "key", put("repeated")), muster_world::now() + 900);
+    while muster_world::now() < end {
+        perform(cluster, first, "key", put("other"));
+    }
+    cluster.stop(first, true);
+    let answer = answer.wait(cluster);
+    assert!(matches!(answer, RingAnswer::Found(_)), "{answer:?}");
+}
+
 /// The only voter is dead for ten times `replace-after`, and a new node waits to join.
 #[test]
 fn the_ring_serves_while_the_log_has_no_majority() {
