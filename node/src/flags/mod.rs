@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -121,7 +122,7 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_HEARTBEAT", value_name = "DURATION", default_value = "50ms")]
     pub heartbeat: Span,
 
-    /// How long the leader is silent before the others elect a new one, at least three heartbeats. 300ms by default:
+    /// How long the leader is silent before the others elect a new one, from three heartbeats to 1m. 300ms by default:
     /// writes then resume half a second after a leader fails. Raise it if a round trip with two disk syncs takes longer
     /// than half of it, for example between sites or on slow disks.
     #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
@@ -240,6 +241,12 @@ impl Flags {
                  lost packets would depose a healthy leader; raise --election-timeout or lower --heartbeat"
             ));
         }
+        if election_timeout.0 > Duration::from_secs(60) {
+            return Some(format!(
+                "--election-timeout {election_timeout} is more than 1m: writes could stop for that long after a leader \
+                 fails; the default is 300ms"
+            ));
+        }
         if snapshot_every < max_value_size {
             return Some(format!(
                 "--snapshot-every {snapshot_every} is less than --max-value-size {max_value_size}: every write could \
@@ -325,6 +332,7 @@ mod tests {
             (&["--heartbeat", "0s"], "without a pause"),
             (&["--heartbeat", "5"], "invalid duration"),
             (&["--election-timeout", "149ms"], "depose a healthy leader"),
+            (&["--election-timeout", "61s"], "more than 1m"),
             (&["--max-value-size", "16MiB", "--snapshot-every", "8MiB"], "raise --snapshot-every"),
         ];
         for (args, why) in cases {
