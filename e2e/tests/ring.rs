@@ -366,6 +366,23 @@ async fn a_node_leaves_after_its_data_has_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leave_names_the_dead_node_that_it_waits_for() {
+    let mut cluster = Cluster::start(4).await;
+    put(&cluster, 0, "key", "value").await;
+    settled(&cluster, 4).await;
+    cluster.nodes[2].kill();
+    let is_away = async || ring(&cluster).await.nodes.iter().any(|node| !node.alive).then_some(());
+    eventually("n3 is away", SOON, is_away).await;
+    let args = ["--endpoint", &cluster.endpoint(0), "--timeout", "2s", "leave", "n4"];
+    let (left, ()) = tokio::join!(run("muster", &args, b""), async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        cluster.nodes[2].start().await;
+    });
+    let said = left.exits(0).err;
+    assert!(said.contains("n3 should receive some of the data, but is away"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_delete_is_forgotten_once_every_node_knows_it() {
     let mut cluster = Cluster::start(3).await;
     let unwritten = get(&cluster, 0, "key").await.header("muster-context").unwrap().to_owned();

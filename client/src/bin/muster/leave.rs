@@ -56,7 +56,9 @@ impl Leave {
         }
         if let Err(error) = client.leave(member.id).await {
             // Moving the data can take longer than a request may.
-            if !is_giving_its_data_away(client, member.id).await {
+            let nodes = client.ring().layout().await.map(|ring| ring.nodes).unwrap_or_default();
+            // A dead node loses its slots too, but it does not leave.
+            if !nodes.iter().any(|node| node.id == member.id && node.alive && node.target == 0) {
                 return Err(error.into());
             }
             let name = output::escaped(member.name.as_bytes());
@@ -64,6 +66,13 @@ impl Leave {
                 io::stderr(),
                 "muster: waiting for other nodes to copy the data of {name}; `muster ring` shows the progress"
             );
+            for node in nodes.iter().filter(|node| !node.alive && node.target > node.slots) {
+                let name = output::escaped(node.name.as_bytes());
+                let _ = writeln!(
+                    io::stderr(),
+                    "muster: {name} should receive some of the data, but is away; start it, or remove it with `muster remove`"
+                );
+            }
             while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
                 sleep(LOOK).await;
             }
@@ -71,12 +80,6 @@ impl Leave {
         let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume.";
         report(&member.name, member.id, next, format)
     }
-}
-
-/// Whether the ring plans no slots for a live node. A dead node loses its slots too, but it does not leave.
-async fn is_giving_its_data_away(client: &Client, id: Uuid) -> bool {
-    let ring = client.ring().layout().await;
-    ring.is_ok_and(|ring| ring.nodes.iter().any(|node| node.id == id && node.alive && node.target == 0))
 }
 
 impl Remove {
