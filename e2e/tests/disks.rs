@@ -279,6 +279,18 @@ async fn a_failed_sync_stops_the_node_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_sync_of_the_ring_stops_the_node() {
+    let Some((disk, mut cluster)) = alone().await else { return };
+    let url = cluster.nodes[0].url("/d/key");
+    cluster.http.put(&url, "kept").ok().await;
+    disk.trouble(|trouble| trouble.sync_fails_once = Some("ring/log/0000000001.seg"));
+    let answer = cluster.http.put(&url, "?").query("timeout", "1s").send().await;
+    assert!(!answer.is_ok_and(|answer| is_taken(answer.status)), "not acknowledged");
+    let status = cluster.nodes[0].process.wait(SOON).await;
+    assert_eq!((status.code(), disk.fault_counts().failed_syncs), (Some(1), 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_failure() {
     let Some((disk, mut cluster)) = alone().await else { return };
     for lies in [false, true] {

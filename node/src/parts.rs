@@ -207,9 +207,9 @@ impl Parts {
             }
             Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
-            (why, is_full) = self.ring.ring.failed() => match is_full {
+            failure = self.ring.ring.failed() => match failure.is_full {
                 true => Ok(End::Reopen),
-                false => Err(StartError::Failed(why.0)),
+                false => Err(StartError::Failed(failure.error.0.clone())),
             },
             why = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(End::Reopen),

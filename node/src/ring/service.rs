@@ -1,8 +1,8 @@
 //! The ring keyspace of this node: its parts, its members and its records.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use muster_ring::plan::{self, Outlook, Wanted};
 use muster_ring::{Layout, Member, NodeNumber, Record};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -32,10 +32,10 @@ use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, Peers, rpc};
 use crate::raft::ClusterView;
 use crate::storage::Storage;
-use crate::storage::ring::{RingKey, RingMember, RingStore};
+use crate::storage::ring::{Failure, RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
-/// How often the node checks whether its store has failed, or whether the previous store is still in use.
+/// How often the node checks whether the previous store is still in use.
 const LOOK: Duration = Duration::from_millis(250);
 
 /// The ring keyspace of this node.
@@ -57,8 +57,8 @@ pub(crate) struct Ring {
     /// Opened when it is first used.
     store: RwLock<Option<Arc<RingStore>>>,
     opening: AsyncMutex<()>,
-    /// Why the files of the records cannot be opened.
-    unusable: OnceLock<StateError>,
+    /// Set when the files of the records cannot be opened, or a write to them has failed.
+    failure: Arc<SetOnce<Failure>>,
     members: watch::Receiver<Arc<Roster>>,
     /// The last timestamp of this node.
     clock: AtomicU64,
@@ -108,7 +108,7 @@ impl Ring {
             storage,
             store: RwLock::default(),
             opening: AsyncMutex::default(),
-            unusable: OnceLock::new(),
+            failure: Arc::default(),
             members,
             clock: AtomicU64::new(0),
             handed_off: AtomicU64::new(0),
@@ -132,17 +132,9 @@ impl Ring {
         rpc::serve(stream.into_split(), |call| self.answer(call)).await
     }
 
-    /// Waits until this node can no longer store records. Returns why, and whether the reason is a full disk.
-    pub(crate) async fn failed(&self) -> (StateError, bool) {
-        // Until the ring is first used, there is nothing to check.
-        let _: Result<_, _> = self.layout.clone().wait_for(|layout| layout.version > 0).await;
-        loop {
-            sleep(LOOK).await;
-            let failure = self.store.read().as_ref().and_then(|store| store.failure());
-            if let Some(failure) = failure.or_else(|| Some((self.unusable.get()?.clone(), false))) {
-                return failure;
-            }
-        }
+    /// Waits until this node can no longer store records.
+    pub(crate) async fn failed(&self) -> &Failure {
+        self.failure.wait().await
     }
 
     /// Whether gossip sees a node alive. This only decides which node is asked first, or at all for now.
@@ -277,11 +269,11 @@ impl Ring {
                 }
             }
         }
-        let store = async { self.storage.open_ring(self.member(&layout, me)?).await }.await;
+        let store = async { self.storage.open_ring(self.member(&layout, me)?, self.failure.clone()).await }.await;
         if let Err(error) = &store
             && !self.storage.log().measure_disk().is_full()
         {
-            self.unusable.get_or_init(|| error.clone());
+            let _: Result<_, _> = self.failure.set(Failure { error: error.clone(), is_full: false });
         }
         let store = Arc::new(store?);
         self.clock.fetch_max(store.member().promised, Ordering::Relaxed);

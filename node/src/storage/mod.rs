@@ -26,7 +26,7 @@ use muster_listener::IoCause;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use uuid::Uuid;
 
 mod canary;
@@ -48,7 +48,7 @@ pub use position::Position;
 
 use self::canary::Canary;
 use self::log::{Log, LogOptions};
-use self::ring::{RingMember, RingStore};
+use self::ring::{Failure, RingMember, RingStore};
 use self::state::{State, StateError};
 
 /// The format of the data dir as a whole.
@@ -267,12 +267,16 @@ impl Storage {
     ///
     /// # Errors
     /// When the files cannot be used.
-    pub(crate) async fn open_ring(&self, member: RingMember) -> Result<RingStore, StateError> {
+    pub(crate) async fn open_ring(
+        &self,
+        member: RingMember,
+        failure: Arc<SetOnce<Failure>>,
+    ) -> Result<RingStore, StateError> {
         let (dir, options, runtime) = (self.dir.join(RING), self.options.clone(), Handle::current());
         let in_use = self.ring.clone().lock_owned().await;
         let open = move || {
             let _context = runtime.enter();
-            RingStore::open(&dir, member, &options, in_use)
+            RingStore::open(&dir, member, &options, in_use, failure)
         };
         let opened = spawn_blocking(open).await.map_err(|error| StateError(error.to_string()))?;
         opened.map_err(|error| StateError(error.to_string()))

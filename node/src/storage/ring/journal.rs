@@ -12,9 +12,9 @@ use muster_ring::Record;
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{listed, tombstone};
-use super::{RingKey, Shared, closed};
+use super::{Failure, RingKey, Shared, closed};
 use crate::storage::log::Record as LogEntry;
-use crate::storage::state::{APPLIED, Applied, StateError, applied};
+use crate::storage::state::{APPLIED, Applied, Engine, StateError, applied};
 use crate::storage::{Position, in_place};
 
 /// 1 MiB: at a start, the log is applied in parts of this size.
@@ -75,8 +75,9 @@ pub(super) async fn run(shared: Arc<Shared>, mut woken: mpsc::Receiver<()>) {
         if result.is_ok() && !batch.records.is_empty() {
             result = shared.write(&batch.records).await;
         }
-        if let Err(failure) = &result {
-            shared.waiting.lock().failure = Some(failure.clone());
+        if let Err(error) = &result {
+            let is_full = shared.generation.engine().is_ok_and(Engine::ran_out);
+            let _: Result<_, _> = shared.failure.set(Failure { error: error.clone(), is_full });
         }
         for waiter in batch.waiters {
             let _: Result<_, _> = waiter.send(result.clone());

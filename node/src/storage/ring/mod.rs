@@ -33,7 +33,7 @@ use muster_ring::layout::LEAST_RANGES;
 use muster_ring::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
+use tokio::sync::{OwnedMutexGuard, SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -76,8 +76,19 @@ struct Shared {
     is_shortening: AtomicBool,
     /// Whether a crash would bring back records that were removed.
     has_removed: AtomicBool,
+    /// After a failed write, nothing is stored any more.
+    failure: Arc<SetOnce<Failure>>,
     /// Released after the files are closed.
     _in_use: OwnedMutexGuard<()>,
+}
+
+/// Why no record can be stored any more.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    /// The first error.
+    pub error: StateError,
+    /// Whether the reason is a full disk.
+    pub is_full: bool,
 }
 
 /// A range of hashes: the first one, and the first one after it; `None`: it has no end.
@@ -93,8 +104,6 @@ struct Waiting {
     /// For each [`HashRange`], the XOR of the digests of its records, and their number. `None`: it was not needed yet.
     digests: Vec<Option<(u64, u64)>>,
     recent: Recent,
-    /// After a failed write, nothing is stored any more.
-    failure: Option<StateError>,
 }
 
 impl Waiting {
@@ -130,8 +139,8 @@ pub enum Offer {
 }
 
 impl RingStore {
-    /// Opens the records in `dir` for a member, or creates the folder. `in_use` stays locked until they are closed. Must
-    /// be called within a tokio runtime. Blocks.
+    /// Opens the records in `dir` for a member, or creates the folder. `in_use` stays locked until they are closed. A
+    /// failed write sets `failure`. Must be called within a tokio runtime. Blocks.
     ///
     /// # Errors
     /// When the files cannot be used.
@@ -140,6 +149,7 @@ impl RingStore {
         member: RingMember,
         options: &StorageOptions,
         in_use: OwnedMutexGuard<()>,
+        failure: Arc<SetOnce<Failure>>,
     ) -> Result<Self, OpenError> {
         super::log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
         member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
@@ -159,11 +169,11 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![is_new.then_some((0, 0)); LEAST_RANGES],
                 recent: Recent::new(Duration::ZERO),
-                failure: None,
             }),
             horizon: AtomicU64::new(0),
             is_shortening: AtomicBool::new(false),
             has_removed: AtomicBool::new(false),
+            failure,
             _in_use: in_use,
         };
         shared.replay().map_err(|error| OpenError::Damaged(error.0))?;
@@ -259,8 +269,8 @@ impl RingStore {
         mut own: Record,
         record: &Record,
     ) -> Result<Merging, StateError> {
-        if let Some(failure) = &waiting.failure {
-            return Err(failure.clone());
+        if let Some(failure) = self.shared.failure.get() {
+            return Err(failure.error.clone());
         }
         if waiting.batch.bytes > MOST_WAITING {
             return Err(StateError(format!("{} MiB of the ring wait for the disk", MOST_WAITING >> 20)));
@@ -290,12 +300,6 @@ impl RingStore {
         let (done, merging) = oneshot::channel();
         waiting.batch.waiters.push(done);
         Merging(Some(merging))
-    }
-
-    /// Why no record can be stored any more, and whether the reason is a full disk.
-    pub fn failure(&self) -> Option<(StateError, bool)> {
-        let failure = self.shared.waiting.lock().failure.clone()?;
-        Some((failure, self.shared.generation.engine().is_ok_and(Engine::ran_out)))
     }
 
     /// Removes the deletes that are older than `horizon`, now and from now on.
