@@ -83,7 +83,7 @@ struct Shared {
 }
 
 /// Why no record can be stored any more.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct Failure {
     /// The first error.
     pub error: StateError,
