@@ -374,7 +374,8 @@ async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
     let waiting =
         cluster.http.get(cluster.nodes[0].url("/kv/never")).query("min_revision", 1_000_000).query("timeout", "30s");
     let waiting = tokio::spawn(waiting.send());
-    cluster.http.get(cluster.nodes[0].url("/livez")).ok().await;
+    let waits = async || cluster.nodes[0].metric::<u64>(&cluster.http, "muster_http_waiting").await.filter(|n| *n == 1);
+    eventually("the read waits at the node", SOON, waits).await;
     let since = std::time::Instant::now();
     assert_eq!(cluster.nodes[0].stop().await.code(), Some(0));
     let took = since.elapsed();
