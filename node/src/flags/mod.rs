@@ -122,9 +122,9 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_HEARTBEAT", value_name = "DURATION", default_value = "50ms")]
     pub heartbeat: Span,
 
-    /// How long the leader is silent before the others elect a new one: at least three heartbeats, and at most 1m. With
-    /// the default of 300ms, writes resume half a second after a leader fails. Raise it if a round trip with two disk syncs
-    /// takes longer than half of it, for example between sites or on slow disks.
+    /// How long the leader is silent before the others elect a new one: at least three heartbeats, and at most 1m.
+    /// 300ms by default, so that writes resume half a second after a leader fails. Raise it if a round trip with two
+    /// disk syncs takes longer than half of it, for example between sites or on slow disks.
     #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
     pub election_timeout: Span,
 
