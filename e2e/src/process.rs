@@ -249,9 +249,18 @@ impl Process {
         self.signal(Signal::TERM);
     }
 
-    /// Sends SIGSTOP. The process keeps its sockets and memory but does nothing.
+    /// Sends SIGSTOP and blocks until the process has stopped. It keeps its sockets and memory but does nothing.
+    ///
+    /// # Panics
+    /// When the process does not stop in time.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
+        // The signal goes to the main thread. Until that thread gets a core, the others still answer requests.
+        let deadline = Instant::now() + READY_WITHIN;
+        while status(self.pid(), "State:").is_some_and(|state| ["R", "S", "D"].contains(&state.as_str())) {
+            assert!(Instant::now() < deadline, "{} did not stop within {READY_WITHIN:?}", self.name);
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Sends SIGCONT.
@@ -296,11 +305,16 @@ impl Process {
     }
 }
 
-/// A value in kB from `/proc/<pid>/status`; `None` when there is none.
-pub fn status_bytes(pid: u32, name: &str) -> Option<u64> {
+/// The first word of a field in `/proc/<pid>/status`; `None` when there is none.
+fn status(pid: u32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with(name))?;
-    let kib: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
+    let field = status.lines().find_map(|line| line.strip_prefix(name))?;
+    field.split_whitespace().next().map(str::to_owned)
+}
+
+/// A size from `/proc/<pid>/status`, in bytes; `None` when there is none.
+pub fn status_bytes(pid: u32, name: &str) -> Option<u64> {
+    let kib: u64 = status(pid, name)?.parse().ok()?;
     Some(kib * 1024)
 }
 

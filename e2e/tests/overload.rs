@@ -97,17 +97,20 @@ impl Overloaded {
         self.sent.spawn(write(self.cluster.http.clone(), self.endpoint(), key, value));
     }
 
+    /// Collects the responses so far, which must be refusals, and returns their number.
+    fn refused(&mut self) -> usize {
+        while let Some(response) = self.sent.try_join_next() {
+            let response = response.unwrap();
+            response.must_be_well_refused();
+            self.responses.push(response);
+        }
+        self.responses.len()
+    }
+
     /// Waits until the node has refused this many writes. It must not have answered the others.
     async fn are_refused(&mut self, expected: usize) {
-        eventually("writes beyond the limit are refused", SOON, async || {
-            while let Some(response) = self.sent.try_join_next() {
-                let response = response.unwrap();
-                response.must_be_well_refused();
-                self.responses.push(response);
-            }
-            (self.responses.len() >= expected).then_some(())
-        })
-        .await;
+        eventually("writes beyond the limit are refused", SOON, async || (self.refused() >= expected).then_some(()))
+            .await;
     }
 
     /// Sends further writes one after another. The node must refuse each at once. `value` returns the value of the
@@ -171,8 +174,9 @@ async fn thousands_of_surplus_writes_are_refused() {
     // the node would close them.
     for wave in (0..MANY).collect::<Vec<_>>().chunks(WAVE) {
         wave.iter().for_each(|n| overloaded.send(format!("crowd/{n}"), format!("value-{n}")));
-        let (sent, overloaded) = (wave[wave.len() - 1] + 1, &overloaded);
+        let sent = wave[wave.len() - 1] + 1;
         eventually("the requests have arrived", SOON, async || {
+            overloaded.refused();
             let in_flight = overloaded.metric("muster_http_in_flight").await;
             (in_flight >= sent.min(IN_FLIGHT) as u64).then_some(())
         })
