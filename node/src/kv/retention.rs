@@ -18,7 +18,7 @@ use crate::storage::state::State;
 use crate::storage::{DiskSpace, DiskState};
 
 const TICK: Duration = Duration::from_secs(1);
-/// Files are deleted two ticks after their compaction. Until then, watches and the reads of transactions can finish.
+/// Files are deleted two ticks after their compaction. Until then, watches can catch up.
 const GRACE: usize = 2;
 /// A compaction by age drops at least a hundredth of `history_keep`, so that few entries are needed.
 const STEPS: u32 = 100;

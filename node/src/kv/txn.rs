@@ -151,6 +151,16 @@ impl Step {
 }
 
 impl Txn {
+    /// The oldest revision that a read in any branch asks for.
+    pub fn oldest_read(&self) -> Option<u64> {
+        let oldest = |step: &Step| match step {
+            Step::Read(query) => query.revision,
+            Step::Txn(nested) => nested.oldest_read(),
+            Step::Put(_) | Step::Delete(_) => None,
+        };
+        self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
+    }
+
     /// Checks the size of all branches, and that none changes a key twice.
     pub fn check(&self) -> Result<(), TxnError> {
         self.checked_steps(MAX_OPERATIONS).map(drop)

@@ -39,6 +39,8 @@ const RECENT_BYTES: usize = 1 << 20;
 const BATCH_BYTES: usize = 64 << 10;
 /// Watches also share the last eight pieces that they have read themselves. After a failover, many need the same ones.
 const OLDER: usize = 8;
+/// These pieces have at most 8 MiB together.
+const OLDER_BYTES: usize = 8 << 20;
 /// Watches that read the disk at a time. The others wait, so that thousands of them do not start a thread each. The
 /// dispatcher does not wait.
 const READERS: usize = 2;
@@ -168,11 +170,13 @@ impl Watches {
             return Ok(piece);
         }
         let piece = Arc::new(self.read(&keys, next).await?);
-        // A short piece would split the past events of another watch, and a long one would keep too much memory.
-        if piece.has_usual_size() {
+        // A short piece would split the past events of another watch.
+        if !piece.is_short() && piece.bytes <= OLDER_BYTES {
             let older = &mut self.table.lock().older;
-            older.truncate(OLDER - 1);
             older.push_front((keys, piece.clone()));
+            while older.len() > OLDER || older.iter().map(|(_, piece)| piece.bytes).sum::<usize>() > OLDER_BYTES {
+                older.pop_back();
+            }
         }
         Ok(piece)
     }

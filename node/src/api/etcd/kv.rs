@@ -109,6 +109,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         (reading.data, reading.revision)
     } else {
         let deadline = Instant::now() + call.timeout;
+        let _hold = keyspace.hold_history(txn.oldest_read());
         let ran = keyspace.apply_txn(txn.clone(), None, deadline).await?;
         let revision = ran.revision;
         // Most transactions read nothing in the branch that they take, and need no thread.

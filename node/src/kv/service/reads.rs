@@ -10,7 +10,7 @@ use super::Keyspace;
 use crate::kv::watch::Watcher;
 use crate::kv::{Freshness, Keys, Page, PageQuery, ReadError, Reading, Rejection, Versioned};
 use crate::raft::Point;
-use crate::storage::state::{Progress, Reader, State, Version};
+use crate::storage::state::{Hold, Progress, Reader, State, Version};
 use crate::uptime::Uptime;
 
 impl Keyspace {
@@ -99,6 +99,12 @@ impl Keyspace {
         let read = |state: &State| state.reader().and_then(|reader| Ok((read(&reader)?, reader.revision())));
         let (data, latest) = self.disk.run(deadline, read).await?;
         Ok(self.reading(data, latest, fresh_at))
+    }
+
+    /// Keeps the present revision readable, and an older `revision` too. Take it before the first step of a read that
+    /// has several.
+    pub fn hold_history(&self, revision: Option<u64>) -> Hold {
+        self.state.hold_history(revision.unwrap_or(u64::MAX).min(self.revision()))
     }
 
     /// Waits for a change of a key after a revision, or until a compaction hides whether there was one. False: `until`

@@ -52,6 +52,7 @@ impl Keyspace {
             self.linearize(deadline).await?;
             return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
         }
+        let _hold = self.hold_history(txn.oldest_read());
         let ran = self.apply_txn(txn.clone(), idempotency, deadline).await?;
         if !txn.steps(&ran.path).iter().any(|step| matches!(step, Step::Read(_))) {
             let results = ran.existed.into_iter().map(StepResult::Existed).collect();

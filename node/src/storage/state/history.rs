@@ -1,7 +1,10 @@
 //! The history as a sequence of events, for watches, and the deletion of its old part.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
 
 use super::apply::Applier;
 use super::event_log::SEGMENT;
@@ -41,13 +44,45 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// False if the end of the history has cut it short, or if it has a very long event.
-    pub fn has_usual_size(&self) -> bool {
-        (PIECE / 2..=2 * PIECE).contains(&self.bytes)
+    /// Whether the end of the history has cut it short.
+    pub fn is_short(&self) -> bool {
+        self.bytes < PIECE / 2
+    }
+}
+
+/// The number of holds on each revision.
+pub(super) type Holds = Arc<Mutex<BTreeMap<u64, usize>>>;
+
+/// While it exists, no compaction deletes the events after a revision. The size limit of the history still does, so a
+/// slow reader cannot fill the disk.
+#[derive(Debug)]
+pub struct Hold {
+    holds: Holds,
+    revision: u64,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut holds = self.holds.lock();
+        if let Some(count @ 2..) = holds.remove(&self.revision) {
+            holds.insert(self.revision, count - 1);
+        }
     }
 }
 
 impl State {
+    /// Keeps a revision readable, if it is readable now.
+    pub fn hold_history(&self, revision: u64) -> Hold {
+        *self.holds.lock().entry(revision).or_default() += 1;
+        Hold { holds: self.holds.clone(), revision }
+    }
+
+    /// The first revision whose events were not compacted at `earlier`, or are held.
+    fn oldest_needed(&self, earlier: &Progress) -> u64 {
+        let held = self.holds.lock().keys().next().map_or(u64::MAX, |revision| revision.saturating_add(1));
+        earlier.history.unwrap_or_default().oldest_event().min(held)
+    }
+
     /// The next events of `keys`, up to the published revision. Blocks, unless [`Self::has_in_memory`].
     ///
     /// Events before the floor are returned as long as this node has them.
@@ -119,7 +154,7 @@ impl State {
 
     /// Whether it is time for [`Self::delete_history`].
     pub fn has_old_history(&self, earlier: &Progress) -> bool {
-        let (generation, oldest) = (self.generation(), earlier.history.unwrap_or_default().oldest_event());
+        let (generation, oldest) = (self.generation(), self.oldest_needed(earlier));
         let Some(engine) = generation.engine().ok().filter(|engine| !engine.ran_out()) else { return false };
         // Only a file is worth a flush.
         let events = engine.events();
@@ -145,7 +180,7 @@ impl State {
         // After a crash, the state must not return to a history whose files are gone.
         let engine = generation.engine()?;
         engine.flush()?;
-        engine.events().retire(earlier.history.unwrap_or_default().oldest_event().max(by_size.unwrap_or(0)));
+        engine.events().retire(self.oldest_needed(earlier).max(by_size.unwrap_or(0)));
         Ok(())
     }
 }

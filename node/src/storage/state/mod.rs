@@ -56,7 +56,7 @@ pub(super) use cache::Cache;
 pub(super) use engine::{Engine, RowIter, Snapshot};
 pub(super) use event_log::{Contents, EventLog, Start};
 pub(super) use generation::{Generation, check_old_tables};
-pub use history::{Bookmark, Piece};
+pub use history::{Bookmark, Hold, Piece};
 use read::ClusterRows;
 pub(super) use read::applied;
 pub use reader::{Moment, Reader, Version};
@@ -96,6 +96,7 @@ pub struct State {
     session_uses: Arc<Uses>,
     /// The size limit of the history in bytes.
     history_limit: AtomicU64,
+    holds: history::Holds,
     /// Bytes written to the event log, plus bytes written by engines that snapshots replaced.
     written_beside: AtomicU64,
     applied_bytes: AtomicU64,
@@ -187,6 +188,7 @@ impl State {
             users: watch::Sender::new(Arc::new(users)),
             session_uses,
             history_limit: AtomicU64::new(u64::MAX),
+            holds: Arc::default(),
             written_beside: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
         })
@@ -230,7 +232,9 @@ impl State {
 
     /// A snapshot for reads. Copies nothing. Blocks.
     pub fn reader(&self) -> Result<Reader, ReadError> {
-        Reader::new(self.generation())
+        let oldest = self.progress.borrow().history.unwrap_or_default().oldest_revision();
+        let hold = self.hold_history(oldest);
+        Reader::new(self.generation(), hold)
     }
 
     /// The deadlines of the leases. It has a lease before [`Self::progress`] names the entry that granted it.

@@ -21,7 +21,7 @@ use super::generation::Generation;
 use super::read::ClusterRows;
 use super::record::Record;
 use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased};
-use super::{StateError, read};
+use super::{Hold, StateError, read};
 use crate::backup::Item;
 use crate::kv::{
     Compare, Keys, LeaseId, Page, PageQuery, Ran, ReadError, Rejection, Step, StepResult, Txn, TxnResult, Versioned,
@@ -39,6 +39,7 @@ pub struct Reader {
     generation: Arc<Generation>,
     snapshot: Snapshot,
     applied: Applied,
+    _hold: Hold,
 }
 
 /// The keys at a revision, or between two steps of a transaction.
@@ -55,7 +56,7 @@ pub struct Moment<'a> {
 pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
-    pub(super) fn new(generation: Arc<Generation>) -> Result<Self, ReadError> {
+    pub(super) fn new(generation: Arc<Generation>, hold: Hold) -> Result<Self, ReadError> {
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied(&generation, snapshot.get(APPLIED)?)?;
         // Only the history can hide the part of a write that is applied.
@@ -64,7 +65,7 @@ impl Reader {
         {
             return Err(ReadError::NotReady(AMID.to_owned()));
         }
-        Ok(Self { generation, snapshot, applied })
+        Ok(Self { generation, snapshot, applied, _hold: hold })
     }
 
     /// The latest revision.
@@ -94,6 +95,15 @@ impl Reader {
     /// The keys at a revision; `None`: at the latest.
     pub fn moment(&self, revision: Option<u64>) -> Result<Moment<'_>, ReadError> {
         let revision = self.checked(revision)?;
+        Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
+    }
+
+    /// The keys at a revision that may have been compacted since the caller took its [`Hold`].
+    pub fn held(&self, revision: u64) -> Result<Moment<'_>, ReadError> {
+        let first_event = self.generation.engine()?.events().retired().max(self.history().complete_from);
+        if revision.saturating_add(1) < first_event {
+            return Err(Rejection::Compacted { oldest: self.history().oldest_revision() }.into());
+        }
         Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
     }
 
@@ -178,18 +188,14 @@ impl Reader {
         Ok(TxnResult { revision: ran.revision, path: ran.path, results })
     }
 
-    /// The keys as the step `at` of a transaction saw them. They can be read for some seconds after a compaction, until
-    /// the node deletes the events.
+    /// The keys as the step `at` of a transaction saw them. It needs a [`Hold`] from before the transaction.
     pub fn before_step<'a>(&'a self, ran: &Ran, steps: &'a [&'a Step], at: usize) -> Result<Moment<'a>, ReadError> {
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // A transaction changes a key only once. So after that step, the key is as at the end.
             _ => (ran.revision.saturating_sub(ran.changes(steps).into()), ran.revision, &steps[..at]),
         };
-        if oldest.saturating_add(1) < self.generation.engine()?.events().retired().max(self.history().complete_from) {
-            return Err(Rejection::Compacted { oldest: self.history().oldest_revision() }.into());
-        }
-        Ok(Moment { reader: self, oldest, newest, earlier })
+        Ok(Moment { newest, earlier, ..self.held(oldest)? })
     }
 
     fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
