@@ -1,34 +1,35 @@
 //! Responses without an end, such as Server-Sent Events.
 //!
 //! actix keeps 20 KiB for each connection, and does not notice a client that leaves. So it sends only the head of such a
-//! response. Then it is dropped, and a small loop writes the body to the socket.
+//! response. Then it is dropped, and a small loop writes the body to the socket. In HTTP/2, `bridge` sends it.
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use actix_web::body::{BodySize, MessageBody};
+use actix_web::http::Version;
 use actix_web::web::Bytes;
-use actix_web::{HttpResponse, HttpResponseBuilder};
+use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
 
 use crate::tls::{self, Socket};
+use crate::{Outgoing, Parts};
 
-/// Ten minutes: a client that has not read for so long is closed. Until then it costs one piece of the body.
-const STALL: Duration = Duration::from_secs(600);
-
-/// The pieces of a body.
-pub(crate) type Pieces = LocalBoxStream<'static, Bytes>;
+/// The body of an endless response.
+pub(crate) struct Endless {
+    pub(crate) messages: LocalBoxStream<'static, Parts>,
+    /// The budget of the messages. It decides how long the client may leave them unread.
+    pub(crate) outgoing: Outgoing,
+}
 
 thread_local! {
     /// actix has just polled this body. Its connection takes it from here before the thread does anything else.
-    static BEGUN: Cell<Option<Pieces>> = const { Cell::new(None) };
+    static BEGUN: Cell<Option<Endless>> = const { Cell::new(None) };
     /// How many more such responses this worker takes.
     static ROOM: Cell<usize> = const { Cell::new(0) };
 }
@@ -37,25 +38,42 @@ thread_local! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyStreams;
 
-/// A response whose body ends with the connection. Call it in a handler.
+/// A response that sends messages until the client leaves. Call it in a handler. No message may be empty.
+///
+/// In HTTP/1.1, each message is one chunk. Clients of etcd's JSON gateway parse chunk by chunk. And without chunks,
+/// Python's `requests` waits until its buffer is full.
 ///
 /// # Errors
 /// When such responses take three quarters of the worker's connections. The rest is for other requests.
-pub fn endless(mut head: HttpResponseBuilder, pieces: Pieces) -> Result<HttpResponse, TooManyStreams> {
+pub fn endless(
+    request: &HttpRequest,
+    mut head: HttpResponseBuilder,
+    outgoing: &Outgoing,
+    messages: LocalBoxStream<'static, Parts>,
+) -> Result<HttpResponse, TooManyStreams> {
+    let outgoing = outgoing.clone();
+    if request.version() == Version::HTTP_2 {
+        head.extensions_mut().insert(Endless { messages, outgoing });
+        return Ok(head.body(Body(None)));
+    }
     ROOM.set(ROOM.get().checked_sub(1).ok_or(TooManyStreams)?);
     let place = Place;
-    let pieces = pieces.inspect(move |_| _ = &place).boxed_local();
-    let mut response = head.force_close().body(Body(Some(pieces)));
-    response.head_mut().no_chunking(true);
+    let messages = messages.inspect(move |_| _ = &place);
+    let has_chunks = request.version() == Version::HTTP_11;
+    let messages = match has_chunks {
+        true => messages.chain(stream::iter([Parts::new()])).map(chunk).boxed_local(),
+        false => messages.boxed_local(),
+    };
+    let mut response = head.force_close().body(Body(Some(Endless { messages, outgoing })));
+    response.head_mut().no_chunking(!has_chunks);
     Ok(response)
 }
 
-/// Like [`endless`], with each piece as one chunk. Clients of etcd's JSON gateway read chunk by chunk.
-pub fn endless_chunks(head: HttpResponseBuilder, pieces: Pieces) -> Result<HttpResponse, TooManyStreams> {
-    let chunk = |piece: Bytes| [format!("{:x}\r\n", piece.len()).as_bytes(), &piece, b"\r\n"].concat().into();
-    let mut response = endless(head, pieces.chain(stream::iter([Bytes::new()])).map(chunk).boxed_local())?;
-    response.head_mut().no_chunking(false);
-    Ok(response)
+fn chunk(mut message: Parts) -> Parts {
+    let length: usize = message.iter().map(Bytes::len).sum();
+    message.insert(0, format!("{length:x}\r\n").into());
+    message.push(Bytes::from_static(b"\r\n"));
+    message
 }
 
 /// Sets the room of this worker, which serves up to so many connections.
@@ -64,25 +82,34 @@ pub(crate) fn make_room(connections: usize) {
 }
 
 /// The body that actix has polled last, if it is an endless one.
-pub(crate) fn begun() -> Option<Pieces> {
+pub(crate) fn begun() -> Option<Endless> {
     BEGUN.take()
 }
 
 /// Writes a body until it ends or the client leaves.
-pub(crate) async fn send(mut stream: Socket, mut pieces: Pieces) -> io::Result<()> {
+pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }: Endless) -> io::Result<()> {
     loop {
-        let mut piece = tokio::select! {
-            piece = pieces.next() => match piece {
-                Some(piece) => piece,
+        let message = tokio::select! {
+            message = messages.next() => match message {
+                Some(message) => message,
                 None => return stream.shutdown().await,
             },
             // The client has nothing more to say, so this is the end of its connection.
             _ = stream.read_u8() => return Ok(()),
         };
-        while !piece.is_empty() {
-            let write = async { stream.write_buf(&mut piece).await.and(stream.flush().await) };
-            let Ok(written) = timeout(STALL, write).await else { return tls::tcp(&stream).set_zero_linger() };
-            written?;
+        let mut slices: Vec<_> = message.iter().map(|part| IoSlice::new(part)).collect();
+        let mut left = &mut slices[..];
+        while !left.is_empty() {
+            let write = async {
+                let written = stream.write_vectored(left).await?;
+                stream.flush().await.map(|()| written)
+            };
+            let written = tokio::select! {
+                biased;
+                written = write => written?,
+                () = outgoing.stalled() => return tls::tcp(&stream).set_zero_linger(),
+            };
+            IoSlice::advance_slices(&mut left, written);
         }
     }
 }
@@ -96,7 +123,7 @@ impl Drop for Place {
     }
 }
 
-struct Body(Option<Pieces>);
+struct Body(Option<Endless>);
 
 impl MessageBody for Body {
     type Error = Infallible;
@@ -106,8 +133,8 @@ impl MessageBody for Body {
     }
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
-        if let Some(pieces) = self.0.take() {
-            BEGUN.set(Some(pieces));
+        if let Some(endless) = self.0.take() {
+            BEGUN.set(Some(endless));
         }
         Poll::Pending
     }

@@ -75,11 +75,16 @@ impl Guard {
 /// The credential that a request lacks.
 fn lacking(request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<&'static str> {
     crate::peer(request).and_then(|peer| peer.objection).or_else(|| {
-        let token = token.filter(|_| request.path() != "/metrics")?.current();
+        let token = token.filter(|_| !is_public(request.path()))?.current();
         let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
         let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
         (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
     })
+}
+
+/// Whether a path may be open to clients without credentials.
+pub(crate) fn is_public(path: &str) -> bool {
+    is_health_check(path) || path == "/metrics"
 }
 
 /// Whether a path tells only whether the server is well. Orchestrators ask for it without any credentials.

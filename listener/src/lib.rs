@@ -1,5 +1,5 @@
 //! The client port of both services. Each connection is a stream of our own, which is closed if it makes no progress.
-//! actix-web serves HTTP/1.1 on it, and h2 serves HTTP/2. `tls` tells them apart.
+//! actix-web serves HTTP/1.1 on it, and h2 serves HTTP/2. `tls` tells them apart. Both reach the same routes.
 //!
 //! actix-web's own `HttpServer` takes no stream, so its parts are put together here. See `watch` for the reason.
 //!
@@ -7,6 +7,8 @@
 //! request.
 
 mod authority;
+mod bridge;
+mod budget;
 mod endless;
 mod files;
 mod guard;
@@ -27,23 +29,25 @@ use std::task::Poll;
 use std::time::Duration;
 
 use actix_http::error::DispatchError;
-use actix_http::{HttpService, KeepAlive, Protocol};
+use actix_http::{HttpService, KeepAlive, Protocol, Request};
 use actix_server::Server;
 use actix_service::{ServiceFactory, fn_factory, fn_service, map_config};
 use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
-use actix_web::{App, HttpRequest};
+use actix_web::{App, HttpMessage, HttpRequest};
+use futures_util::FutureExt;
 use muster_client::tls::Renewing;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-pub use endless::{TooManyStreams, endless, endless_chunks};
+pub use budget::{Budget, Holder, NoRoom, Remote, Share};
+pub use endless::{TooManyStreams, endless};
 pub use files::can_open;
 use guard::Guard;
-pub use http2::Http2;
+pub use http2::{Grpc, send, unless_reset};
 pub use io_cause::IoCause;
-pub use outgoing::{Outgoing, Reserved, TooMuchUnread};
+pub use outgoing::{Outgoing, Parts, TooMuchUnread};
 use stream::WatchedStream;
 pub use tls::{Peer, Tls, TlsFlags};
 use watch::{Progress, Watch, Watched};
@@ -61,14 +65,16 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 pub struct Site {
     /// On loopback, the server answers only to localhost, to IP addresses and to these host names.
     pub names: Vec<String>,
-    /// Headers of every response in HTTP/1.1.
+    /// Headers of every response of the routes.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// With it, clients must use TLS.
     pub tls: Option<Tls>,
     /// With it, all requests except health checks and `/metrics` need `Authorization: Bearer` and this token.
     pub token: Option<Arc<Renewing<String>>>,
-    /// Without it, clients must use HTTP/1.1.
-    pub http2: Option<Http2>,
+    /// Whether the service checks further credentials, and calls [`Peer::trust`] itself.
+    pub has_users: bool,
+    /// Without it, the routes also get the calls of gRPC.
+    pub grpc: Option<Grpc>,
 }
 
 /// How a service listens.
@@ -76,8 +82,8 @@ pub struct Site {
 pub struct Limits {
     /// Threads that serve. `None`: one for each core.
     pub workers: Option<usize>,
-    /// Connections that one worker serves at a time. From seven eighths on, it closes those that have been silent
-    /// longest.
+    /// Connections that one worker serves at a time. From seven eighths on, it closes those without credentials,
+    /// and those that have been silent longest.
     pub connections_per_worker: usize,
     /// Files and sockets that the service needs for itself. If the system's limit is too low for both, there are fewer
     /// connections.
@@ -124,29 +130,16 @@ where
     let stopping = server.graceful_shutdown_signal();
     let guard = Guard::new(listener.local_addr()?, &site.names);
     site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
+    let places = http2::Places::new();
     let factory = move || {
+        let places = places.clone();
         let (limits, routes, stopping, guard) = (limits.clone(), routes.clone(), stopping.clone(), guard.clone());
         let site = Rc::new(site.clone());
         fn_factory(move || {
-            let (routes, stopping, guard, site) = (routes.clone(), stopping.clone(), guard.clone(), Rc::clone(&site));
-            let (own_site, own_stopping, head) = (Rc::clone(&site), stopping.clone(), limits.head);
-            let app = App::new().configure(routes).wrap_fn(move |request, app| {
-                let site = Rc::clone(&site);
-                let answer = match guard.refusal(request.request(), site.token.as_deref()) {
-                    None => Ok(app.call(request)),
-                    Some(refusal) => Err(request.into_response(refusal)),
-                };
-                async move {
-                    let mut response: ServiceResponse = match answer {
-                        Ok(answer) => answer.await?,
-                        Err(refused) => refused,
-                    };
-                    for (name, value) in &site.headers {
-                        response.headers_mut().insert(name.clone(), value.clone());
-                    }
-                    Ok(response)
-                }
-            });
+            let app = || app(routes.clone(), guard.clone(), Rc::clone(&site));
+            let routes = app().new_service(());
+            let (site, limits, places) = (Rc::clone(&site), limits.clone(), places.clone());
+            let (stopping, own_stopping) = (stopping.clone(), stopping.clone());
             let http = HttpService::build()
                 .keep_alive(KeepAlive::Timeout(limits.keep_alive))
                 .client_request_timeout(limits.head)
@@ -159,28 +152,26 @@ where
                     data.insert(Rc::clone(&stream.progress));
                     data.insert(Rc::clone(&stream.peer));
                 })
-                .finish(map_config(app, |()| AppConfig::default()));
+                .finish(app());
             endless::make_room(limits.connections_per_worker);
             let watch = Rc::new(Watch::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
+                let worker = Rc::new(Worker { site, limits, places, routes: routes.await? });
                 // It ends with the worker's thread.
                 tokio::task::spawn_local(Rc::clone(&watch).run());
                 Ok::<_, ()>(fn_service(move |stream: TcpStream| {
-                    let (http, site, stopping, watched) =
-                        (Rc::clone(&http), Rc::clone(&own_site), own_stopping.clone(), watch.enter());
+                    let (http, worker, stopping) = (Rc::clone(&http), Rc::clone(&worker), own_stopping.clone());
+                    let watched = watch.enter(stream.peer_addr().ok().map(|address| address.ip()));
                     async move {
-                        let opened = tokio::select! {
+                        let (stream, is_http2) = tokio::select! {
                             biased;
-                            opened = Box::pin(open(&site, stream, &watched, head)) => opened?,
+                            opened = Box::pin(open(&worker.site, stream, &watched, worker.limits.head)) => opened?,
                             () = stopping.notified() => return Ok(()),
                         };
-                        match (opened, &site.http2) {
-                            ((stream, true), Some(answer)) => {
-                                let served = Box::pin(http2::serve(stream, answer, head, stopping.notified())).await;
-                                served.map_err(|error| io::Error::other(error).into())
-                            }
-                            ((stream, _), _) => http1(http, stream).await,
+                        match is_http2 {
+                            true => Ok(Box::pin(worker.http2(stream, stopping.notified())).await?),
+                            false => http1(http, stream).await,
                         }
                     }
                 }))
@@ -190,15 +181,69 @@ where
     Ok(server.listen("http", listener, factory)?.run())
 }
 
-/// Waits until the client of a request has closed its side of the connection. actix would let the handler go on.
+/// The routes behind the guard.
+fn app(
+    routes: impl FnOnce(&mut ServiceConfig),
+    guard: Guard,
+    site: Rc<Site>,
+) -> impl ServiceFactory<Request, Config = (), Response = ServiceResponse, Error = actix_web::Error, InitError = ()> {
+    let app = App::new().configure(routes).wrap_fn(move |request, app| {
+        let site = Rc::clone(&site);
+        let answer = match guard.refusal(request.request(), site.token.as_deref()) {
+            None => {
+                if !site.has_users
+                    && !guard::is_public(request.path())
+                    && let Some(peer) = peer(request.request())
+                {
+                    peer.trust();
+                }
+                Ok(app.call(request))
+            }
+            Some(refusal) => Err(request.into_response(refusal)),
+        };
+        async move {
+            let mut response: ServiceResponse = match answer {
+                Ok(answer) => answer.await?,
+                Err(refused) => refused,
+            };
+            for (name, value) in &site.headers {
+                response.headers_mut().insert(name.clone(), value.clone());
+            }
+            Ok(response)
+        }
+    });
+    map_config(app, |()| AppConfig::default())
+}
+
+/// The state that the connections of one thread share.
+struct Worker<S> {
+    site: Rc<Site>,
+    limits: Limits,
+    places: http2::Places,
+    routes: S,
+}
+
+impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> Worker<S> {
+    /// Serves HTTP/2 until the connection ends or makes no progress.
+    async fn http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
+        let answer = |request, respond, peer| match &self.site.grpc {
+            Some(grpc) if http2::is_grpc(&request) => grpc(request, respond, peer),
+            _ => bridge::answer(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
+        };
+        http2::serve(stream, answer, &self.places, self.limits.head, stopping).await.map_err(io::Error::other)
+    }
+}
+
+/// Waits until the client of a request has closed its side of the connection. actix would let the handler go on. In
+/// HTTP/2 it never returns, because the handler is dropped instead.
 pub async fn client_left(request: &HttpRequest) {
     let Some(progress) = request.conn_data::<Rc<Progress>>() else { return std::future::pending().await };
     let _: Result<_, _> = progress.has_left.subscribe().wait_for(|has_left| *has_left).await;
 }
 
 /// The other end of a request's connection.
-pub fn peer(request: &HttpRequest) -> Option<&Peer> {
-    request.conn_data::<Rc<Peer>>().map(Rc::as_ref)
+pub fn peer(request: &HttpRequest) -> Option<Rc<Peer>> {
+    request.conn_data().cloned().or_else(|| request.extensions().get().cloned())
 }
 
 /// Waits up to `limit` for TLS and the first bytes. Also returns whether the client uses HTTP/2.
@@ -210,13 +255,9 @@ async fn open(site: &Site, stream: TcpStream, watched: &Watched, limit: Duration
         let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.progress));
         stream.is_http2().await.map(|is_http2| (stream, is_http2))
     };
-    let given_up = poll_fn(|cx| {
-        watched.progress.waits(cx);
-        if watched.progress.is_given_up() { Poll::Ready(()) } else { Poll::Pending }
-    });
     tokio::select! {
         opened = tokio::time::timeout(limit, opened) => opened?,
-        () = given_up => Err(io::ErrorKind::TimedOut.into()),
+        () = watched.progress.given_up() => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
@@ -246,7 +287,7 @@ where
     .await?;
     drop(dispatcher);
     match (progress.take_stream(), endless) {
-        (Some(stream), Some(pieces)) => Ok(Box::pin(endless::send(stream, pieces)).await?),
+        (Some(stream), Some(body)) => Ok(Box::pin(endless::send(stream, body)).await?),
         _ => Ok(()),
     }
 }

@@ -27,14 +27,8 @@ pub(crate) struct WatchedStream {
 
 impl WatchedStream {
     pub(crate) fn new(stream: Socket, peer: Peer, progress: Rc<Progress>) -> Self {
-        Self {
-            stream: Some(stream),
-            first: Vec::new(),
-            renamer: None,
-            has_written: false,
-            peer: Rc::new(peer),
-            progress,
-        }
+        let peer = Rc::clone(progress.peer.get_or_init(|| Rc::new(peer)));
+        Self { stream: Some(stream), first: Vec::new(), renamer: None, has_written: false, peer, progress }
     }
 
     /// Whether the client begins with the preface of HTTP/2.
@@ -77,6 +71,10 @@ impl AsyncRead for WatchedStream {
             let length = self.first.len().min(into.remaining());
             into.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
+        }
+        if self.progress.allowance.get() == 0 {
+            // `http2::serve` wakes the task.
+            return Poll::Pending;
         }
         let before = into.filled().len();
         let read = match self.stream()?.poll_read(cx, into) {

@@ -8,6 +8,7 @@
 //! A client without TLS, or without the certificate that the server asks for, may still connect. It gets answers to
 //! health checks, and a clear error for everything else.
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -62,6 +63,20 @@ pub struct Peer {
     pub name: Option<String>,
     /// Why it may use only health checks.
     pub objection: Option<&'static str>,
+    is_trusted: Cell<bool>,
+}
+
+impl Peer {
+    /// Notes that a request on this connection had all credentials that the server needs. Until then, the connection
+    /// may have only a few calls, and a full server closes it first.
+    pub fn trust(&self) {
+        self.is_trusted.set(true);
+    }
+
+    /// Whether [`Self::trust`] was called.
+    pub fn is_trusted(&self) -> bool {
+        self.is_trusted.get()
+    }
 }
 
 /// A connection, with or without TLS.
@@ -93,8 +108,8 @@ impl TlsFlags {
                 .map_err(|error| FileError(error.to_string()))?
                 .with_client_cert_verifier(clients)
                 .with_cert_resolver(Arc::new(SingleCertAndKey::from(tls::identity(&cert, &key)?)));
-            // Browsers and curl offer both and get the first. Clients of gRPC offer only the second.
-            config.alpn_protocols = vec![b"http/1.1".into(), b"h2".into()];
+            // A proxy that offers both may carry gRPC, which needs HTTP/2.
+            config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
             Ok(config)
         })?;
         Ok(Some(Tls { config: Arc::new(config), needs_certificate: self.tls_client_ca.is_some() }))
@@ -103,7 +118,7 @@ impl TlsFlags {
 
 /// Makes the handshake if the client begins one.
 pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
-    let plain = Peer { address: stream.peer_addr().ok(), name: None, objection: None };
+    let plain = Peer { address: stream.peer_addr().ok(), ..Peer::default() };
     let Some(tls) = tls else { return Ok((Either::Left(stream), plain)) };
     let mut first = [0];
     stream.peek(&mut first).await?;

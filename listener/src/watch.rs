@@ -17,18 +17,21 @@
 //!                        something written
 //! ```
 //!
-//! A full worker closes the connections that have rested longest, so that silent clients do not keep others out.
+//! A full worker closes connections that have shown no credentials, and then those that have rested longest.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::net::IpAddr;
 use std::rc::Rc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::Limits;
-use crate::tls::{self, Socket};
+use crate::tls::{self, Peer, Socket};
 
 /// How often the connections are checked, and how exact their limits are.
 const TICK: Duration = Duration::from_secs(1);
@@ -49,6 +52,11 @@ enum Phase {
 /// How one connection gets on. Reads and writes are noted here without reading a clock.
 #[derive(Debug)]
 pub(crate) struct Progress {
+    address: Option<IpAddr>,
+    /// Known after the handshake of TLS.
+    pub(crate) peer: OnceCell<Rc<Peer>>,
+    /// The bytes that may still be read. Only HTTP/2 limits them.
+    pub(crate) allowance: Cell<u64>,
     phase: Cell<Phase>,
     /// Ticks since the phase began or something was written.
     ticks: Cell<u32>,
@@ -71,6 +79,7 @@ impl Progress {
     /// So many bytes were read.
     pub(crate) fn read(&self, bytes: usize) {
         self.unanswered.set(self.unanswered.get() + bytes as u64);
+        self.allowance.set(self.allowance.get().saturating_sub(bytes as u64));
         if self.phase.get() == Phase::Resting && bytes > 0 {
             self.enter(Phase::Asking);
         }
@@ -105,6 +114,18 @@ impl Progress {
 
     fn is_idle(&self) -> bool {
         self.calls.get().map_or(self.phase.get() == Phase::Resting, |calls| calls == 0)
+    }
+
+    fn is_trusted(&self) -> bool {
+        self.peer.get().is_some_and(|peer| peer.is_trusted())
+    }
+
+    /// Waits until it is to be closed.
+    pub(crate) fn given_up(&self) -> impl Future<Output = ()> {
+        poll_fn(|cx| {
+            self.waits(cx);
+            if self.is_given_up() { Poll::Ready(()) } else { Poll::Pending }
+        })
     }
 
     /// Whether it is to be closed.
@@ -170,6 +191,8 @@ pub(crate) struct Watch {
     most_unanswered: u64,
     /// So many connections at most, or room is made.
     room: usize,
+    /// With so many connections, the worker accepts no more.
+    capacity: usize,
 }
 
 impl Watch {
@@ -186,17 +209,21 @@ impl Watch {
             // At the maximum, actix stops accepting. An eighth is left for clients that connect before others are
             // closed.
             room: limits.connections_per_worker - limits.connections_per_worker / 8,
+            capacity: limits.connections_per_worker,
         }
     }
 
     /// Watches a connection until the returned value is dropped.
-    pub(crate) fn enter(self: &Rc<Self>) -> Watched {
+    pub(crate) fn enter(self: &Rc<Self>, address: Option<IpAddr>) -> Watched {
         if self.connections.borrow().len() >= self.room {
             self.make_room();
         }
         let number = self.next.get();
         self.next.set(number + 1);
         let progress = Rc::new(Progress {
+            address,
+            peer: OnceCell::new(),
+            allowance: Cell::new(u64::MAX),
             phase: Cell::new(Phase::Resting),
             ticks: Cell::new(0),
             unanswered: Cell::new(0),
@@ -240,14 +267,30 @@ impl Watch {
         }
     }
 
-    /// Closes the connections that have rested longest, a sixteenth of all at once so that this is seldom needed.
+    /// Closes connections, a sixteenth of all at once so that this is seldom needed.
+    ///
+    /// Every connection is untrusted at first. So an eighth of the room is for the newest untrusted ones, shared evenly
+    /// among their addresses. The others go first, whatever they are doing.
     fn make_room(&self) {
         let connections = self.connections.borrow();
-        let mut resting: Vec<&Rc<Progress>> =
-            connections.values().filter(|progress| progress.is_idle() && !progress.given_up.get()).collect();
-        resting.sort_by_key(|progress| std::cmp::Reverse(progress.ticks.get()));
-        let gone = resting.len().min(self.room / 16 + 1);
-        for progress in resting.into_iter().take(gone) {
+        let open = || connections.values().filter(|progress| !progress.given_up.get());
+        let count = open().count();
+        if count < self.room {
+            return;
+        }
+        let mut counts = BTreeMap::<_, usize>::new();
+        let mut untrusted = Vec::new();
+        for progress in open().rev().filter(|progress| !progress.is_trusted()) {
+            let newer = counts.entry(progress.address).or_default();
+            untrusted.push((*newer, progress));
+            *newer += 1;
+        }
+        untrusted.sort_by_key(|(newer, _)| *newer);
+        let surplus = untrusted.iter().skip(self.room / 8).rev().map(|(_, progress)| *progress);
+        let mut resting: Vec<_> = open().filter(|progress| progress.is_trusted() && progress.is_idle()).collect();
+        resting.sort_by_key(|progress| Reverse(progress.ticks.get()));
+        let last_resort = untrusted.last().filter(|_| count + 1 >= self.capacity).map(|(_, progress)| *progress);
+        for progress in surplus.chain(resting).chain(last_resort).take(self.room / 16 + 1) {
             progress.give_up();
         }
     }
@@ -286,6 +329,12 @@ mod tests {
         }))
     }
 
+    fn trusted(watch: &Rc<Watch>) -> Watched {
+        let watched = watch.enter(None);
+        watched.progress.peer.get_or_init(Rc::default).trust();
+        watched
+    }
+
     fn looks_until_given_up(watch: &Watch, watched: &Watched) -> u32 {
         (1..100)
             .find(|_| {
@@ -298,13 +347,13 @@ mod tests {
     #[test]
     fn each_phase_has_its_limit_and_a_write_restarts_it() {
         let watch = watch(100);
-        assert_eq!(looks_until_given_up(&watch, &watch.enter()), 6, "resting");
-        let asking = watch.enter();
+        assert_eq!(looks_until_given_up(&watch, &trusted(&watch)), 6, "resting");
+        let asking = trusted(&watch);
         asking.progress.read(1);
         watch.look();
         asking.progress.read(1);
         assert_eq!(looks_until_given_up(&watch, &asking), 2, "a drip more is no answer");
-        let stuck = watch.enter();
+        let stuck = trusted(&watch);
         stuck.progress.blocked();
         watch.look();
         stuck.progress.wrote();
@@ -317,7 +366,7 @@ mod tests {
     #[test]
     fn only_so_many_bytes_may_come_before_an_answer() {
         let watch = watch(100);
-        let watched = watch.enter();
+        let watched = trusted(&watch);
         watched.progress.read(100);
         watched.progress.wrote();
         watched.progress.read(100);
@@ -329,13 +378,27 @@ mod tests {
     #[test]
     fn a_full_worker_closes_what_rested_longest() {
         let watch = watch(8);
-        let working = watch.enter();
+        let working = trusted(&watch);
         working.progress.read(1);
-        let old: Vec<Watched> = (0..3).map(|_| watch.enter()).collect();
+        let old: Vec<Watched> = (0..3).map(|_| trusted(&watch)).collect();
         watch.look();
-        let fresh: Vec<Watched> = (0..3).map(|_| watch.enter()).collect();
-        let _ = watch.enter();
+        let fresh: Vec<Watched> = (0..3).map(|_| trusted(&watch)).collect();
+        let _ = trusted(&watch);
         assert_eq!(old.iter().filter(|watched| watched.progress.is_given_up()).count(), 1);
         assert!(fresh.iter().chain([&working]).all(|watched| !watched.progress.is_given_up()));
+    }
+
+    #[test]
+    fn a_crowd_without_credentials_displaces_only_itself() {
+        let watch = watch(64);
+        let user = trusted(&watch);
+        let newcomer = watch.enter(Some([10, 0, 0, 1].into()));
+        let mut crowd = Vec::new();
+        for _ in 0..200 {
+            crowd.push_mut(watch.enter(Some([10, 0, 0, 2].into()))).progress.read(1);
+        }
+        crowd.retain(|watched| !watched.progress.is_given_up());
+        assert!((48..56).contains(&crowd.len()), "{}", crowd.len());
+        assert!(!user.progress.is_given_up() && !newcomer.progress.is_given_up());
     }
 }

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use actix_web::web::{self, Bytes};
-use actix_web::{HttpResponse, rt};
+use actix_web::{HttpRequest, HttpResponse, rt};
 use futures_util::{StreamExt, stream};
-use muster_listener::Limits;
+use muster_listener::{Limits, Outgoing};
 
 const GOOD: &str = "GET /short HTTP/1.1\r\nHost: localhost\r\n\r\n";
 /// More than the buffers of both sockets hold.
@@ -16,9 +16,9 @@ const LONG: usize = 32 << 20;
 /// The limits below are a second or two.
 const FOR_EVER: Duration = Duration::from_secs(20);
 
-async fn endless() -> HttpResponse {
-    let pieces = stream::iter([Bytes::from("first")]).chain(stream::pending()).boxed_local();
-    muster_listener::endless(HttpResponse::Ok(), pieces)
+async fn endless(request: HttpRequest) -> HttpResponse {
+    let pieces = stream::iter([vec![Bytes::from("first")]]).chain(stream::pending()).boxed_local();
+    muster_listener::endless(&request, HttpResponse::Ok(), &Outgoing::new(LONG), pieces)
         .unwrap_or_else(|_| HttpResponse::ServiceUnavailable().body("first"))
 }
 
@@ -174,7 +174,7 @@ fn endless_responses_leave_room_for_requests_and_end_with_their_clients() {
     let open = || {
         let (mut stream, mut answer) = (connect(at), Vec::new());
         stream.write_all(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-        while !answer.ends_with(b"\r\n\r\nfirst") {
+        while !answer.ends_with(b"\r\nfirst") {
             let mut byte = [0];
             stream.read_exact(&mut byte).unwrap();
             answer.extend(byte);

@@ -2,18 +2,19 @@
 //!
 //! A request over a limit is refused at once. That is kinder to the client than a queue that it cannot see. Only real
 //! work counts: a client that announces a large body, or that sends slowly, takes no other client's place.
+//! A client can hold a waiting request or a partial body for long. So these have a [`Budget`], which it cannot use up.
 //!
 //! The queues behind this limit (`raft/proposer.rs`, `raft/rounds.rs`) are longer than it. They bound what other nodes
 //! forward, and clients of this node cannot fill them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use muster_listener::{Budget, NoRoom, Remote, Share};
+
 /// 4,096 requests: several hundred milliseconds of work at full speed. More requests would only wait longer.
 const MAX_IN_FLIGHT: usize = 4_096;
 /// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
 const MAX_WAITING: usize = 4_096;
-/// 65,536 open calls of gRPC, including watches. A connection may have any number, so connections do not bound them.
-const MAX_CALLS: usize = 1 << 16;
 /// 64 MiB of bodies that are being received or are not written yet. Four of the largest kind always fit.
 const BODY_BUDGET: usize = 64 << 20;
 
@@ -21,52 +22,50 @@ const BODY_BUDGET: usize = 64 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Overloaded;
 
+impl From<NoRoom> for Overloaded {
+    fn from(_: NoRoom) -> Self {
+        Self
+    }
+}
+
 /// Counts requests in progress and the bytes of their bodies.
 #[derive(Debug)]
 pub(crate) struct Admission {
     in_flight: AtomicUsize,
-    waiting: AtomicUsize,
-    calls: AtomicUsize,
-    body_bytes: AtomicUsize,
-    body_budget: usize,
+    waiting: Budget,
+    bodies: Budget,
 }
 
-/// A part of a count. Dropping it gives it back.
+/// A request that counts as one in flight until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Share<'a> {
-    count: &'a AtomicUsize,
-    amount: usize,
-    limit: usize,
-}
+pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 
 /// A request that does not count as one in flight while it waits for its client or for other writes.
 #[derive(Debug)]
 pub(crate) struct Aside<'a> {
     in_flight: &'a AtomicUsize,
-    waiting: Option<Share<'a>>,
+    waiting: Option<Share>,
 }
 
 impl Admission {
     pub(crate) fn new(max_value_size: usize) -> Self {
-        let count = || AtomicUsize::new(0);
-        let body_budget = BODY_BUDGET.max(max_value_size.saturating_mul(4));
-        Self { in_flight: count(), waiting: count(), calls: count(), body_bytes: count(), body_budget }
+        let bodies = Budget::new(BODY_BUDGET.max(max_value_size.saturating_mul(5)));
+        Self { in_flight: AtomicUsize::new(0), waiting: Budget::new(MAX_WAITING), bodies }
     }
 
     /// Admits a request. Health checks and metrics are `always` admitted.
-    pub(crate) fn request(&self, always: bool) -> Result<Share<'_>, Overloaded> {
-        take(&self.in_flight, 1, if always { usize::MAX } else { MAX_IN_FLIGHT })
-    }
-
-    /// Admits a call of gRPC, from its head to the end of its responses.
-    pub(crate) fn call(&self) -> Result<Share<'_>, Overloaded> {
-        take(&self.calls, 1, MAX_CALLS)
+    pub(crate) fn request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
+        // Relaxed, because the count publishes nothing else. Added before the check, so that two requests cannot both
+        // take the last place.
+        let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let request = InFlight(&self.in_flight);
+        if always || before < MAX_IN_FLIGHT { Ok(request) } else { Err(Overloaded) }
     }
 
     /// Admits a body of up to `bytes` bytes if they would fit now. [`Share::grow`] counts them as they arrive.
-    pub(crate) fn body(&self, bytes: usize) -> Result<Share<'_>, Overloaded> {
-        take(&self.body_bytes, bytes, self.body_budget)?;
-        take(&self.body_bytes, 0, self.body_budget)
+    pub(crate) fn body(&self, client: Remote, bytes: usize) -> Result<Share, Overloaded> {
+        let fits = bytes == 0 || self.bodies.has_room(client, bytes);
+        if fits { Ok(self.bodies.share(client)) } else { Err(Overloaded) }
     }
 
     /// Sets a request aside while its client sends. The number of connections bounds these.
@@ -76,8 +75,8 @@ impl Admission {
     }
 
     /// Sets a request aside while it waits for writes of other clients.
-    pub(crate) fn await_others(&self) -> Result<Aside<'_>, Overloaded> {
-        let waiting = take(&self.waiting, 1, MAX_WAITING)?;
+    pub(crate) fn await_others(&self, client: Remote) -> Result<Aside<'_>, Overloaded> {
+        let waiting = self.waiting.take(client, 1)?;
         let mut aside = self.await_client();
         aside.waiting = Some(waiting);
         Ok(aside)
@@ -90,39 +89,18 @@ impl Admission {
 
     /// The number of reads that wait for a revision.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+        self.waiting.used()
     }
 
     /// Bytes of bodies in memory.
     pub(crate) fn body_bytes(&self) -> usize {
-        self.body_bytes.load(Ordering::Relaxed)
+        self.bodies.used()
     }
 }
 
-/// Adds `amount` to a count, unless that exceeds `limit`.
-pub(super) fn take(count: &AtomicUsize, amount: usize, limit: usize) -> Result<Share<'_>, Overloaded> {
-    let mut share = Share { count, amount: 0, limit };
-    share.grow(amount)?;
-    Ok(share)
-}
-
-impl Share<'_> {
-    /// Takes more.
-    ///
-    /// # Errors
-    /// When this exceeds the limit. The share must then be dropped.
-    pub(crate) fn grow(&mut self, amount: usize) -> Result<(), Overloaded> {
-        // Relaxed, because the count publishes nothing else. Added before the check, so that two requests cannot both
-        // take the last place.
-        let before = self.count.fetch_add(amount, Ordering::Relaxed);
-        self.amount += amount;
-        if before.saturating_add(amount) > self.limit { Err(Overloaded) } else { Ok(()) }
-    }
-}
-
-impl Drop for Share<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.count.fetch_sub(self.amount, Ordering::Relaxed);
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -141,7 +119,7 @@ impl Aside<'_> {
 
 impl Drop for Aside<'_> {
     fn drop(&mut self) {
-        // The share of the request subtracts it again.
+        // The request's `InFlight` subtracts it again.
         self.in_flight.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -166,11 +144,11 @@ mod tests {
     fn four_of_the_largest_bodies_fit_the_budget() {
         let admission = Admission::new(32 << 20);
         let four = [(); 4].map(|()| {
-            let mut share = admission.body(32 << 20).unwrap();
+            let mut share = admission.body(None, 32 << 20).unwrap();
             share.grow(32 << 20).unwrap();
             share
         });
-        assert!(admission.body(1).is_err());
+        assert!(admission.body(None, 32 << 20).is_err());
         drop(four);
         assert_eq!(admission.body_bytes(), 0);
     }
@@ -178,9 +156,9 @@ mod tests {
     #[test]
     fn announced_bodies_take_no_room_before_they_arrive() {
         let admission = Admission::new(32 << 20);
-        let announced = [(); 100].map(|()| admission.body(32 << 20).unwrap());
+        let announced = [(); 100].map(|()| admission.body(None, 32 << 20).unwrap());
         assert_eq!(admission.body_bytes(), 0);
-        let mut one = admission.body(1).unwrap();
+        let mut one = admission.body(None, 1).unwrap();
         one.grow(1).unwrap();
         drop((announced, one));
         assert_eq!(admission.body_bytes(), 0);
@@ -194,11 +172,11 @@ mod tests {
         let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
         assert!(aside.back().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
-        let aside = admission.await_others().unwrap();
+        let aside = admission.await_others(None).unwrap();
         assert_eq!((admission.in_flight(), admission.waiting()), (MAX_IN_FLIGHT / 2, 1));
         aside.back().unwrap();
         // The client gave up while the request waited.
-        drop(admission.await_others().unwrap());
+        drop(admission.await_others(None).unwrap());
         drop((first, others));
         assert_eq!((admission.in_flight(), admission.waiting()), (0, 0));
     }

@@ -10,13 +10,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_client::api::users::{Access, Space};
-use muster_listener::Peer;
+use muster_listener::{Peer, Remote};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -33,7 +32,7 @@ const CATCH_UP: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Caller {
     proof: Proof,
-    address: Option<SocketAddr>,
+    pub(super) address: Remote,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -149,32 +148,59 @@ impl Gate {
 
     /// Checks the `proof` in a request's headers, or else the certificate of its connection.
     pub(super) async fn identify(&self, proof: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
+        let address = peer.and_then(|peer| peer.address);
         let proof = match proof.filter(|proof| !proof.is_empty() && self.is_enabled()) {
             Some(proof) => match self.logins.recall(proof, &self.users()) {
                 Some(login) => Proof::Login(login),
-                None => Box::pin(self.check(proof)).await?.map_or(Proof::Invalid, Proof::Login),
+                None => Box::pin(self.check(address, proof)).await?.map_or(Proof::Invalid, Proof::Login),
             },
             None => peer.and_then(|peer| peer.name.clone()).map_or(Proof::None, Proof::Certificate),
         };
-        Ok(Caller { proof, address: peer.and_then(|peer| peer.address) })
+        if let (Proof::Login(_), Some(peer)) = (&proof, peer) {
+            peer.trust();
+        }
+        Ok(Caller { proof, address })
     }
 
-    async fn check(&self, proof: &[u8]) -> Result<Option<Login>, Denial> {
+    /// [Trusts](Peer::trust) a connection if the node can tell without waiting that its client is a user, or needs none.
+    pub(super) fn recognize(&self, proof: Option<&[u8]>, peer: &Peer) {
+        if peer.is_trusted() {
+            return;
+        }
+        let users = self.users();
+        // A node without data does not know yet whether the cluster has users.
+        let is_open = !users.enabled && self.keyspace.has_data().is_ok();
+        let has_certificate = peer.name.as_ref().is_some_and(|name| users.users.contains_key(name));
+        let login = |proof| self.logins.recall(proof, &users).or_else(|| self.logins.check_token(proof, &users));
+        if is_open || has_certificate || proof.and_then(login).is_some() {
+            peer.trust();
+        }
+    }
+
+    async fn check(&self, client: Remote, proof: &[u8]) -> Result<Option<Login>, Denial> {
         if let Some((name, password)) = login::basic(proof) {
-            self.catch_up().await;
-            return self.log_in(&name, &password).await;
+            return self.log_in(client, &name, &password).await;
         }
         let mut login = self.logins.check_token(proof, &self.users());
-        if login.is_none() {
+        if login.is_none()
+            && let Ok(_place) = self.logins.admit(client)
+        {
             self.catch_up().await;
             login = self.logins.check_token(proof, &self.users());
         }
         Ok(self.counted(login))
     }
 
-    /// Checks a password.
-    pub(super) async fn log_in(&self, name: &str, password: &str) -> Result<Option<Login>, Denial> {
-        Ok(self.counted(self.logins.check_password(name, password, &self.users()).await?))
+    /// Checks a password against the latest users. While authentication is off, no password is right.
+    pub(super) async fn log_in(&self, client: Remote, name: &str, password: &str) -> Result<Option<Login>, Denial> {
+        // A password that the node remembers needs no place, so any number of clients may log in with it at once.
+        let is_known = self.logins.recall_password(name, password, &self.users()).is_some();
+        let _place = if is_known { None } else { Some(self.logins.admit(client)?) };
+        self.catch_up().await;
+        if !self.is_enabled() {
+            return Ok(None);
+        }
+        Ok(self.counted(self.logins.check_password(client, name, password, &self.users()).await?))
     }
 
     /// A user may have been added through another node a moment ago.

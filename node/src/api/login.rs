@@ -8,13 +8,13 @@
 //! use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use muster_cluster::world;
+use muster_listener::{Budget, Holder, Remote, Share};
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -29,7 +29,7 @@ const COST: u32 = 10;
 const HIGHEST_COST: u32 = 14;
 /// bcrypt ignores the rest of a longer password.
 const LONGEST_PASSWORD: usize = 72;
-/// 256 passwords may wait for their hash. Beyond that, the node refuses them.
+/// The budget of logins that wait for their check. Beyond it, the node refuses them.
 const MOST_WAITING: usize = 256;
 const REMEMBERED: Duration = Duration::from_secs(300);
 /// 16,384 proofs are remembered. Beyond that, a node checks them again.
@@ -52,7 +52,11 @@ pub(super) struct Logins {
     pepper: hmac::Key,
     /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
     threads: Arc<Semaphore>,
-    waiting: AtomicUsize,
+    thread_count: usize,
+    waiting: Budget,
+    /// A password passes the queues of its connection and of its address before it waits for a thread. So addresses
+    /// take turns, and so do the connections of one address.
+    queues: Mutex<HashMap<Holder, Weak<Semaphore>>>,
 }
 
 impl Login {
@@ -77,7 +81,9 @@ impl Logins {
             remembered: Mutex::default(),
             pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
             threads: Arc::new(Semaphore::new(threads)),
-            waiting: AtomicUsize::new(0),
+            thread_count: threads,
+            waiting: Budget::new(MOST_WAITING),
+            queues: Mutex::default(),
         }
     }
 
@@ -89,6 +95,12 @@ impl Logins {
             remembered.get_mut(key.as_ref()).filter(|(login, end)| now < *end && login.is_current(users))?;
         *end = now + REMEMBERED;
         Some(login.clone())
+    }
+
+    /// The same for a password.
+    pub(super) fn recall_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
+        // The names `a:b` and `a` could have the same proof.
+        self.recall(basic_proof(name, password).as_bytes(), users).filter(|login| *login.name == *name)
     }
 
     fn remember(&self, proof: &[u8], login: &Login) {
@@ -121,24 +133,29 @@ impl Logins {
         Some(login)
     }
 
+    /// Admits a login, from before it waits for anything until it is checked.
+    pub(super) fn admit(&self, client: Remote) -> Result<Share, Denial> {
+        self.waiting.take(client, 1).map_err(|_| Denial::Overloaded)
+    }
+
     /// Returns the user if the password is correct.
     pub(super) async fn check_password(
         &self,
+        client: Remote,
         name: &str,
         password: &str,
         users: &Users,
     ) -> Result<Option<Login>, Denial> {
-        let proof = format!("Basic {}", STANDARD.encode(format!("{name}:{password}")));
-        // The names `a:b` and `a` could have the same proof.
-        let recall = || self.recall(proof.as_bytes(), users).filter(|login| *login.name == *name);
+        let recall = || self.recall_password(name, password, users);
         if let Some(login) = recall() {
             return Ok(Some(login));
         }
-        let turn = self.turn().await?;
+        let turn = self.turn(client).await?;
         // The requests of a new client often arrive together.
         if let Some(login) = recall() {
             return Ok(Some(login));
         }
+        let proof = basic_proof(name, password);
         let secrets = users.users.get(name).map(|user| &user.secrets);
         let (password, hash) = (password.to_owned(), secrets.and_then(|secrets| secrets.hash.clone()));
         let check = move || {
@@ -164,15 +181,36 @@ impl Logins {
         if !(1..=LONGEST_PASSWORD).contains(&password.len()) {
             return Err(Denial::Invalid("a password has 1 to 72 bytes"));
         }
-        let turn = self.turn().await?;
+        // Only administrators set passwords. They share one queue.
+        let turn = self.turn(None).await?;
         let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), turn)).await;
         hashed.ok().and_then(|(hash, _)| hash.ok()).ok_or(Denial::Overloaded)
     }
 
-    async fn turn(&self) -> Result<OwnedSemaphorePermit, Denial> {
-        let _place = super::admission::take(&self.waiting, 1, MOST_WAITING).map_err(|_| Denial::Overloaded)?;
-        self.threads.clone().acquire_owned().await.map_err(|_| Denial::Overloaded)
+    /// Waits until a client may use a thread.
+    async fn turn(&self, client: Remote) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
+        let [connection, address] = Holder::of(client).map(|holder| self.queue(holder));
+        let mut permits = Vec::new();
+        for queue in [connection, address, self.threads.clone()] {
+            permits.push(queue.acquire_owned().await.map_err(|_| Denial::Overloaded)?);
+        }
+        Ok(permits)
     }
+
+    fn queue(&self, holder: Holder) -> Arc<Semaphore> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&holder).and_then(Weak::upgrade) {
+            return queue;
+        }
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Arc::new(Semaphore::new(self.thread_count));
+        queues.insert(holder, Arc::downgrade(&queue));
+        queue
+    }
+}
+
+fn basic_proof(name: &str, password: &str) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
 }
 
 /// The name and the password in `Basic ...`.

@@ -42,4 +42,6 @@ pub struct Event {
     pub as_text: [OnceLock<Bytes>; 2],
     /// The same for gRPC.
     pub as_protobuf: [OnceLock<Bytes>; 2],
+    /// The same for etcd's JSON gateway.
+    pub as_json: [OnceLock<Bytes>; 2],
 }

@@ -53,6 +53,7 @@ pub(super) async fn deregister(
 
 pub(super) async fn list(
     registry: web::Data<Registry>,
+    request: HttpRequest,
     outgoing: web::Data<Outgoing>,
     query: web::Query<OfCluster>,
 ) -> Result<HttpResponse, Refusal> {
@@ -61,7 +62,7 @@ pub(super) async fn list(
     }
     // Up to 20 MB.
     let nodes = serde_json::to_vec(&registry.nodes(query.cluster.as_deref())).map_err(|_| Refusal::abandoned())?;
-    Ok(HttpResponse::Ok().content_type("application/json").body(outgoing.body(nodes.into())?))
+    Ok(HttpResponse::Ok().content_type("application/json").body(outgoing.body(request.peer_addr(), nodes.into())?))
 }
 
 pub(super) async fn seeds(

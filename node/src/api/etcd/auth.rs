@@ -31,11 +31,11 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<AuthStatusResponse, 
 /// `Authenticate`.
 pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let gate = &call.app.gate;
-    gate.catch_up().await;
+    let login = gate.log_in(call.caller.address, &request.name, &request.password).await?;
     if !gate.is_enabled() {
         return Err(Status::AUTH_DISABLED);
     }
-    let login = gate.log_in(&request.name, &request.password).await?.ok_or(Status::WRONG_PASSWORD)?;
+    let login = login.ok_or(Status::WRONG_PASSWORD)?;
     Ok(AuthenticateResponse { header: call.now(), token: login.token(TOKEN_TTL, true) })
 }
 

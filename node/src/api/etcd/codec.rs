@@ -5,9 +5,6 @@ use muster_etcd::json::{self, Json};
 use muster_etcd::messages::{Event, KeyValue, RangeResponse, WatchResponse};
 use muster_etcd::{Code, Message, Status, grpc};
 
-/// Responses of more than 4 KiB count against a budget until they are read. The number of calls bounds the others.
-pub(super) const SHORT: usize = 4 << 10;
-
 /// The encoding of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum Codec {
@@ -54,20 +51,23 @@ impl Codec {
         .into()
     }
 
-    /// A response of a watch. `head` has all of its fields except the events.
-    pub(super) fn encode_events(self, head: &WatchResponse, events: &[Bytes]) -> Bytes {
+    /// The parts of a watch's response. `head` has all of its fields except the events.
+    pub(super) fn encode_events(self, head: &WatchResponse, mut events: Vec<Bytes>) -> Vec<Bytes> {
         match self {
-            _ if events.is_empty() => self.encode_item(head),
+            _ if events.is_empty() => vec![self.encode_item(head)],
             Self::Grpc => {
                 let head = prost::Message::encode_to_vec(head);
                 let prefix = grpc::prefix((head.len() + events.iter().map(Bytes::len).sum::<usize>()) as u32);
-                let parts = [&prefix[..], &head].into_iter().chain(events.iter().map(|event| &event[..]));
-                Vec::from_iter(parts).concat().into()
+                events.insert(0, [&prefix[..], &head].concat().into());
+                events
             }
             Self::Json => {
                 let mut head = head.to_json();
                 head.pop();
-                [b"{\"result\":", &head[..], b",\"events\":[", &events.join(&b','), b"]}}\n"].concat().into()
+                let mut parts = vec![[b"{\"result\":", &head[..], b",\"events\":["].concat().into()];
+                parts.extend(events.into_iter().flat_map(|event| [Bytes::from_static(b","), event]).skip(1));
+                parts.push(Bytes::from_static(b"]}}\n"));
+                parts
             }
         }
     }

@@ -132,7 +132,7 @@ async fn acquire(call: &Call, request: &CampaignRequest) -> Result<Holder, Statu
     let (gate, keyspace) = (&call.app.gate, &call.app.keyspace);
     gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()))?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _aside = call.app.admission.await_others()?;
+    let _aside = call.app.admission.await_others(call.caller.address)?;
     let mut waiter = Waiter { call, key: given.map(|lease| name.key(lease)) };
     let lease = (given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given), request.value.clone());
     let locked = keyspace.lock(&name, lease, FOR_EVER, std::future::pending(), LONGEST_WAIT).await;

@@ -11,22 +11,22 @@ use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use muster_etcd::grpc::{self, Inbox};
 use muster_etcd::{Code, Method, Status};
-use muster_listener::{Http2, Peer};
-use tokio::time::timeout;
+use muster_listener::{Grpc, Peer, Remote, unless_reset};
+use tokio::time::{sleep, timeout};
 
 use super::{Codec, Head, Reply, Requests};
 use crate::api::AppState;
 
 /// A client has 30 s to send a request, and to read each piece of a response.
 const STALL: Duration = Duration::from_secs(30);
-/// A watch may stay unread for ten minutes, as in Muster's own API.
-const STALLED_WATCH: Duration = Duration::from_secs(600);
+/// The refusal of a stream waits up to 2 s for its first request.
+const FIRST_REQUEST: Duration = Duration::from_secs(2);
 
 /// The handler for the listener.
-pub(in crate::api) fn handler(app: Arc<AppState>) -> Http2 {
+pub(in crate::api) fn handler(app: Arc<AppState>) -> Grpc {
     Arc::new(move |request, respond, peer| serve(app.clone(), request, respond, peer).map(drop).boxed_local())
 }
 
@@ -38,20 +38,13 @@ async fn serve(
 ) -> Result<(), Status> {
     let (head, body) = request.into_parts();
     let mut response = Response::new(());
-    if !head.headers.get(CONTENT_TYPE).is_some_and(|given| given.as_bytes().starts_with(grpc::CONTENT_TYPE.as_bytes()))
-    {
-        *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        let why = Bytes::from_static(b"HTTP/2 is only for gRPC here; use HTTP/1.1\n");
-        return Ok(respond.send_response(response, false)?.send_data(why, true)?);
-    }
     response.headers_mut().insert(CONTENT_TYPE, grpc::CONTENT_TYPE);
-    let place = app.admission.call();
     let reply = tokio::select! {
         biased;
-        reply = async { place.as_ref().map_err(|refused| *refused)?; begin(&app, &head, body, &peer).await } => reply,
+        reply = begin(&app, &head, body, &peer) => reply,
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return Ok(()),
     };
-    let stall = if head.uri.path() == Method::Watch.grpc_path() { STALLED_WATCH } else { STALL };
+    let is_watch = head.uri.path() == Method::Watch.grpc_path() && matches!(reply, Ok(Reply::Many(_)));
     // The headers are slices of the connection's buffer, which a long call must not keep.
     drop(head);
     let reply = match reply {
@@ -62,7 +55,8 @@ async fn serve(
         }
     };
     let (mut stream, mut trailers) = (respond.send_response(response, false)?, HeaderMap::new());
-    grpc::write_status(&send(&mut stream, reply, stall).await?, &mut trailers);
+    let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(STALL).await } };
+    grpc::write_status(&send(&mut stream, reply, stalled).await?, &mut trailers);
     Ok(stream.send_trailers(trailers)?)
 }
 
@@ -77,14 +71,17 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("hasleader") == Some(b"true"),
     };
+    let mut unread = Some(body);
     let read = async |limit| {
-        let mut inbox = Inbox::new(body, limit);
+        let mut inbox = Inbox::new(unread.take().ok_or_else(late)?, limit);
         if super::is_client_streaming(method) {
-            return Ok((Requests::Many(stream::try_unfold((app.clone(), inbox), next_request).boxed_local()), None));
+            let client = peer.address;
+            let requests = stream::try_unfold((app.clone(), inbox), move |state| next_request(client, state));
+            return Ok((Requests::Many(requests.boxed_local()), None));
         }
-        let mut share = app.admission.body(0)?;
+        let mut share = app.admission.body(peer.address, 0)?;
         let only = async {
-            let mut admit = |bytes| Ok(share.grow(bytes)?);
+            let mut admit = |bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED);
             match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
                 (Some(request), None) => Ok(request),
                 _ => Err(Status::new(Code::InvalidArgument, "this call takes exactly one request")),
@@ -93,18 +90,24 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
         let request = timeout(STALL, only).await.map_err(|_| late())??;
         Ok((Requests::One(request), Some((share, app.admission.request(super::is_health(method))?))))
     };
-    super::answer(app, head, read).await
+    let reply = super::answer(app, head, read).await;
+    if let Some(mut body) = unread.filter(|_| super::is_client_streaming(method)) {
+        // If a refusal overtakes the first request, Go's client reports a bare EOF instead of the reason.
+        let _: Result<_, _> = timeout(FIRST_REQUEST, body.data()).await;
+    }
+    reply
 }
 
 /// The next request of a stream. The client may be silent for any time, but not in the middle of a request.
 async fn next_request(
+    client: Remote,
     (app, mut inbox): (Arc<AppState>, Inbox),
 ) -> Result<Option<(Bytes, (Arc<AppState>, Inbox))>, Status> {
-    let mut share = app.admission.body(0)?;
-    share.grow(inbox.pending())?;
+    let mut share = app.admission.body(client, 0)?;
+    share.grow(inbox.pending()).map_err(|_| Status::OVERLOADED)?;
     let request = loop {
         let has_begun = inbox.pending() > 0;
-        match timeout(STALL, inbox.next(|bytes| Ok(share.grow(bytes)?))).await {
+        match timeout(STALL, inbox.next(|bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED))).await {
             Ok(request) => break request?,
             Err(_) if has_begun => return Err(late()),
             Err(_) => {}
@@ -119,23 +122,23 @@ fn late() -> Status {
 }
 
 /// Sends the responses, and returns the result of the call. An error of this function resets the stream.
-async fn send(stream: &mut SendStream<Bytes>, reply: Reply, stall: Duration) -> Result<Result<(), Status>, Status> {
-    let in_time = async |stream: &mut SendStream<Bytes>, bytes| {
-        timeout(stall, grpc::send(stream, bytes)).await.unwrap_or(Err(Status::TIMEOUT))
-    };
+async fn send<F: Future<Output = ()>>(
+    stream: &mut SendStream<Bytes>,
+    reply: Reply,
+    stalled: impl Fn() -> F,
+) -> Result<Result<(), Status>, h2::Error> {
     let mut responses = match reply {
-        Reply::One(response) => return in_time(stream, response).await.map(Ok),
+        Reply::One(response) => return muster_listener::send(stream, response, stalled).await.map(Ok),
+        Reply::Long(pieces) => pieces.map(|piece| Ok(vec![piece?])).boxed_local(),
         Reply::Many(responses) => responses,
     };
     loop {
-        let next = tokio::select! {
-            biased;
-            _ = poll_fn(|cx| stream.poll_reset(cx)) => return Err(Status::new(Code::Canceled, "the client has left")),
-            next = responses.next() => next,
-        };
-        match next.transpose() {
-            Ok(Some(response)) => in_time(stream, response).await?,
+        let parts = match unless_reset(stream, responses.next()).await?.transpose() {
+            Ok(Some(parts)) => parts,
             end => return Ok(end.map(drop)),
+        };
+        for part in parts {
+            muster_listener::send(stream, part, &stalled).await?;
         }
     }
 }

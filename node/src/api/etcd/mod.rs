@@ -27,11 +27,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::LocalBoxStream;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use muster_etcd::messages::{Done, Header};
 use muster_etcd::{Code, Message, Method, Status};
-use muster_listener::Peer;
-use tokio::sync::Semaphore;
+use muster_listener::{Budget, Parts, Peer};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -53,10 +52,11 @@ const LONGEST_WAIT: Duration = Duration::from_secs(7);
 const LEADERLESS: Duration = Duration::from_secs(1);
 /// 64 KiB for each request in a stream, which hold two of the longest keys.
 const STREAMED_REQUEST: usize = 64 << 10;
-/// A stranger is a client that lacks a user or a certificate. All strangers together may have 4,096 calls, with requests of
-/// 4 KiB. So they cannot take the room of users.
-const STRANGERS_CALLS: usize = 4_096;
-const STRANGERS_REQUEST: usize = 4 << 10;
+/// 4 KiB for a request of a client that lacks a user or a certificate.
+const UNAUTHENTICATED_REQUEST: usize = 4 << 10;
+/// The budget of `Health/Watch`, the only call that such a client can keep open. A proxy may carry it on a connection
+/// that the listener trusts.
+const MAX_HEALTH_WATCHES: usize = 4_096;
 
 /// The state of this API on a node.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(super) struct Etcd {
     /// Of the client ports of all members.
     scheme: &'static str,
     counts: Arc<range::Counts>,
-    strangers: Arc<Semaphore>,
+    health_watches: Budget,
     /// For each method, its calls by code, and their times.
     calls: Vec<([AtomicU64; Code::ALL.len()], Times)>,
 }
@@ -83,6 +83,9 @@ pub(super) struct Head<'a> {
 /// Encoded messages.
 pub(super) type Messages = LocalBoxStream<'static, Result<Bytes, Status>>;
 
+/// The encoded responses of a stream.
+pub(super) type Responses = LocalBoxStream<'static, Result<Parts, Status>>;
+
 /// The requests of a call.
 pub(super) enum Requests {
     One(Bytes),
@@ -93,8 +96,9 @@ pub(super) enum Requests {
 /// The responses of a call, ready to be sent.
 pub(super) enum Reply {
     One(Bytes),
-    /// Pieces of one long response, or any number of responses.
-    Many(Messages),
+    /// The pieces of one long response.
+    Long(Messages),
+    Many(Responses),
 }
 
 /// A call that was let in.
@@ -169,6 +173,12 @@ async fn admit<R>(
     if let Some(objection) = objection.filter(|_| !is_health(method)) {
         return Err(Status::new(Code::Unauthenticated, objection));
     }
+    // Health checks need no certificate, so they must not reveal whether a password is right.
+    let proof = proof.filter(|_| !is_health(method));
+    // Before any wait, so that users keep their connections while there is no leader.
+    if let Some(peer) = peer.filter(|_| !is_health(method)) {
+        app.gate.recognize(proof, peer);
+    }
     if needs_leader && app.keyspace.leader().is_none() {
         Box::pin(require_leader(app)).await?;
     }
@@ -182,13 +192,13 @@ async fn admit<R>(
     }
     let caller = app.gate.identify(proof, peer).await?;
     app.gate.allow(&caller, level(method))?;
-    let is_stranger = objection.is_some() || (level(method) == Level::Anyone && app.gate.limited(&caller).is_err());
-    let place = is_stranger
-        .then(|| app.etcd.strangers.clone().try_acquire_owned())
-        .transpose()
-        .map_err(|_| Status::OVERLOADED)?;
+    let denial = if level(method) == Level::Anyone { app.gate.limited(&caller).err() } else { None };
+    let is_unauthenticated = objection.is_some() || denial.is_some();
+    let needs_place = is_unauthenticated && method == Method::HealthWatch;
+    let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));
+    let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
     let limit = if is_client_streaming(method) { STREAMED_REQUEST } else { app.max_request_size() };
-    let (requests, _reserved) = read(if is_stranger { STRANGERS_REQUEST } else { limit }).await?;
+    let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
     let call = Call { app: app.clone(), codec, caller, timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
@@ -198,15 +208,18 @@ async fn admit<R>(
         (Method::Put, Requests::One(request)) => call.one(&Box::pin(kv::put(&call, codec.decode(request)?)).await?)?,
         (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
     };
-    Ok(match reply {
-        // The watches of a stranger can only be refused. The client logs in, and opens another stream.
-        Reply::Many(responses) if is_stranger && method == Method::Watch => {
-            Reply::Many(responses.take(1).take_until(sleep(LONGEST_WAIT)).inspect(move |_| _ = &place).boxed_local())
+    Ok(match (reply, denial) {
+        // Without a user, a watch can only be refused. The client logs in, and opens another stream.
+        (Reply::Many(mut responses), Some(denial)) if method == Method::Watch => {
+            // The requests of JSON have all arrived. It must not wait, because it counts as a request in flight.
+            let patience = if codec == Codec::Json { Duration::ZERO } else { LONGEST_WAIT };
+            let refusal = Box::pin(tokio::time::timeout(patience, responses.next())).await.ok().flatten();
+            Reply::One(refusal.ok_or(denial)??.concat().into())
         }
-        Reply::Many(responses) if method.streams() => {
+        (Reply::Many(responses), _) => {
             Reply::Many(until_ended(app.clone(), needs_leader, responses.inspect(move |_| _ = &place).boxed_local()))
         }
-        reply => reply,
+        (reply, _) => reply,
     })
 }
 
@@ -278,7 +291,7 @@ async fn require_leader(app: &AppState) -> Result<(), Status> {
 }
 
 /// Ends a stream with an error when the node stops, or loses the leader that the client needs.
-fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Messages) -> Messages {
+fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> Responses {
     let ended = async move {
         let leaderless = async {
             while require_leader(&app).await.is_ok() {
@@ -333,7 +346,7 @@ impl Call {
         // Not `OVERLOADED`: the client would take that for a call without effect.
         let unread =
             |_| Status::new(Code::Unknown, "the call is complete, but clients have left too many responses unread");
-        self.app.outgoing.counted_beyond(codec::SHORT, self.codec.encode(response)).map(Reply::One).map_err(unread)
+        self.app.outgoing.counted(self.caller.address, self.codec.encode(response)).map(Reply::One).map_err(unread)
     }
 
     /// The same for a call that has changed nothing.
@@ -341,17 +354,18 @@ impl Call {
         self.one(response).map_err(|_| Status::OVERLOADED)
     }
 
-    fn many<M: Message>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
-        let codec = self.codec;
-        self.many_encoded(responses.map(move |response| Ok(codec.encode_item(&response?))))
-    }
-
-    fn many_encoded(&self, responses: impl Stream<Item = Result<Bytes, Status>> + 'static) -> Reply {
-        let app = self.app.clone();
-        let count = move |response: Result<_, Status>| {
-            app.events.counted_beyond(codec::SHORT, response?).map_err(|_| Status::OVERLOADED)
+    /// A stream of responses. A long one waits until the client has room for it.
+    fn many<M: Message + 'static>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
+        let Self { codec, caller: Caller { address, .. }, .. } = *self;
+        let events = self.app.events.clone();
+        let encode = move |response: M| {
+            let events = events.clone();
+            async move {
+                events.room_for(address, response.encoded_len()).await;
+                Ok(vec![events.charged(address, codec.encode_item(&response))])
+            }
         };
-        Reply::Many(responses.map(count).boxed_local())
+        Reply::Many(responses.and_then(encode).boxed_local())
     }
 }
 
@@ -361,7 +375,7 @@ impl Etcd {
         Self {
             scheme: if has_tls { "https" } else { "http" },
             counts: Arc::default(),
-            strangers: Arc::new(Semaphore::new(STRANGERS_CALLS)),
+            health_watches: Budget::new(MAX_HEALTH_WATCHES),
             calls,
         }
     }

@@ -3,7 +3,8 @@
 //! The node filters by revisions, then sorts, then applies the limit. `count` is that of the whole range.
 //!
 //! A long response in the order of the keys needs the memory of one piece. A first pass measures it, because gRPC sends
-//! the length first. Then the node reads it piece by piece at the same revision.
+//! the length first. Then the node reads it piece by piece at the same revision. Once it has begun, neither a
+//! compaction nor other clients can end it: it holds the history of that revision, and the memory of one piece.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -22,7 +23,7 @@ use prost::Message;
 use super::{Call, Reply};
 use crate::kv::keys::Span;
 use crate::kv::{Freshness, Keys, LeaseId, ReadError, Versioned};
-use crate::storage::state::{Moment, Reader};
+use crate::storage::state::{Hold, Moment, Reader};
 
 /// 2 MiB: a longer response is sent in pieces of this size.
 const PIECE: usize = 2 << 20;
@@ -30,6 +31,9 @@ const PIECE: usize = 2 << 20;
 pub(super) const MOST_AT_ONCE: usize = 64 << 20;
 /// The counts of 64 listings are remembered.
 const LISTINGS: usize = 64;
+
+/// Some keys of a long response, and whether they are the last.
+type Piece = (Vec<KeyValue>, bool);
 
 /// A request that was checked.
 #[derive(Debug, Clone)]
@@ -78,28 +82,33 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, S
             count,
         });
     }
+    let hold = call.app.keyspace.hold_history(query.revision());
     let (first, rest, revision) = Box::pin(begin(call, &query)).await?;
     if rest.keys == 0 {
         return call.read(&first);
     }
-    let (app, codec) = (call.app.clone(), call.codec);
-    let pieces = pieces(call, query, &first, &rest, revision)
+    let codec = call.codec;
+    let pieces = pieces(call, query, &first, &rest, revision, hold)?
         .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_range(kvs, is_last)));
     let all = stream::iter([codec.begin_range(first, rest.bytes)?]).map(Ok).chain(pieces);
-    Ok(Reply::Many(all.map(move |piece| app.outgoing.counted(piece?).map_err(|_| Status::OVERLOADED)).boxed_local()))
+    Ok(Reply::Long(all.boxed_local()))
 }
 
 /// `RangeStream`. Only the last response has the header and the count.
 pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
     let query = Query::new(request)?;
+    let hold = call.app.keyspace.hold_history(query.revision());
     let (mut last, rest, revision) = begin(call, &query).await?;
-    let pieces = pieces(call, query, &last, &rest, revision);
+    let pieces = pieces(call, query, &last, &rest, revision, hold)?;
     let all = stream::once(future::ok((std::mem::take(&mut last.kvs), rest.keys == 0))).chain(pieces);
-    Ok(call.many(all.map(move |piece| {
+    let codec = call.codec;
+    let responses = all.map(move |piece| {
         let (kvs, is_last) = piece?;
         let others = if is_last { last.clone() } else { RangeResponse::default() };
-        Ok(RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..others }) })
-    })))
+        let range_response = Some(RangeResponse { kvs, ..others });
+        Ok(vec![codec.encode_item(&RangeStreamResponse { range_response })])
+    });
+    Ok(Reply::Many(responses.boxed_local()))
 }
 
 /// The whole response to a request with a small limit.
@@ -123,16 +132,19 @@ async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64),
     ))
 }
 
-/// The keys after those of `first`, and whether they are the last.
+/// The keys after those of `first`. It fails if the client has no room for a piece.
 fn pieces(
     call: &Call,
     query: Query,
     first: &RangeResponse,
     rest: &Rest,
     revision: u64,
-) -> impl Stream<Item = Result<(Vec<KeyValue>, bool), Status>> + use<> {
+    hold: Hold,
+) -> Result<impl Stream<Item = Result<Piece, Status>> + use<>, Status> {
+    let share = call.app.outgoing.budget().take(call.caller.address, first.encoded_len());
+    let share = share.map_err(|_| Status::OVERLOADED)?;
     let after = first.kvs.last().map(|last| last.key.clone());
-    stream::try_unfold(
+    let pieces = stream::try_unfold(
         (call.clone(), Arc::new(query), after, rest.keys),
         move |(call, query, after, left)| async move {
             if left == 0 {
@@ -141,7 +153,7 @@ fn pieces(
             let own = query.clone();
             let read = move |reader: &Reader| {
                 let (mut kvs, mut bytes) = (Vec::new(), 0);
-                reader.moment(Some(revision))?.scan(&own.keys, after.as_deref(), |key, found| {
+                reader.held(revision)?.scan(&own.keys, after.as_deref(), |key, found| {
                     if own.selects(&found) {
                         bytes += size(kvs.push_mut(own.shown(key_value(Bytes::copy_from_slice(key), found))));
                     }
@@ -153,7 +165,8 @@ fn pieces(
             let (after, left) = (kvs.last().ok_or(Status::COMPACTED)?.key.clone(), left - kvs.len());
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
         },
-    )
+    );
+    Ok(pieces.inspect(move |_| _ = (&share, &hold)))
 }
 
 impl Query {

@@ -4,6 +4,7 @@
 //! - All events of a revision are in one response, or in fragments with no other response between them.
 //! - Progress is never ahead of a watch's events, and never behind an event that was sent.
 //! - The stream reads neither requests nor events while responses wait. So a slow client takes little memory.
+//! - All watches share one copy of a long event. Without room for more, a watch waits and catches up from the history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
 use muster_etcd::Status;
 use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
-use muster_listener::Reserved;
+use muster_listener::{Outgoing, Parts, Share};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::range::{key_value, keys};
@@ -33,6 +34,8 @@ const FRAGMENT: usize = 3 << 19;
 const MOST_WATCHES: usize = 1 << 18;
 /// The memory that a waiting event takes in addition to its encoding.
 const OVERHEAD: usize = 96;
+/// 256 MiB of one revision's events may wait for the rest of it.
+const MAX_REVISION: usize = 256 << 20;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
@@ -45,10 +48,12 @@ struct Watches {
     call: Call,
     requests: stream::Fuse<Messages>,
     open: BTreeMap<i64, Open>,
-    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch)>>>,
+    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch, Share)>>>,
     next_id: i64,
     /// Responses, each with its encoded events.
     ready: VecDeque<(WatchResponse, Vec<Bytes>)>,
+    /// The memory of these events.
+    share: Option<Share>,
     /// The highest revision of an event that was sent.
     sent: u64,
     /// A request for progress: the store's revision at that time, and the end of the wait.
@@ -70,29 +75,37 @@ struct Open {
 /// `Watch`. It goes on after the last request.
 pub(super) fn serve(call: Call, requests: Messages) -> Reply {
     let watches = Watches {
-        call: call.clone(),
+        call,
         requests: requests.fuse(),
         open: BTreeMap::new(),
         batches: SelectAll::new(),
         next_id: 0,
         ready: VecDeque::new(),
+        share: None,
         sent: 0,
         asked: None,
         next_progress: Instant::now() + PROGRESS,
     };
     let next = async |mut watches: Box<Watches>| Ok(Some((watches.next().await?, watches)));
-    call.many_encoded(stream::try_unfold(Box::new(watches), next))
+    Reply::Many(stream::try_unfold(Box::new(watches), next).boxed_local())
 }
 
 impl Watches {
-    async fn next(&mut self) -> Result<Bytes, Status> {
+    async fn next(&mut self) -> Result<Parts, Status> {
         loop {
             if let Some((head, events)) = self.ready.pop_front() {
-                return Ok(self.call.codec.encode_events(&head, &events));
+                if self.ready.is_empty() {
+                    self.share = None;
+                }
+                let parts = self.call.codec.encode_events(&head, events);
+                return Ok(self.call.app.events.message(self.call.caller.address, &parts));
             }
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
-                Some((id, batch)) = self.batches.next() => self.deliver(id, batch)?,
+                Some((id, batch, share)) = self.batches.next() => {
+                    self.share = Some(share);
+                    self.deliver(id, batch)?;
+                }
                 () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
                 () = async { sleep(LOOK).await }, if self.asked.is_some() => {}
                 else => std::future::pending().await,
@@ -151,16 +164,12 @@ impl Watches {
         let (progress, is_quiet) = (Box::new(watcher.gauge()), request.progress_notify.then_some(true));
         self.open.insert(id, Open { keys, start, fragments: request.fragment, is_quiet, progress, cancel });
         let wanted = [Filter::NOPUT, Filter::NODELETE].map(|filter| !request.filters.contains(&filter));
-        let source = Source {
-            call: self.call.clone(),
-            watcher,
-            wanted,
-            previous: request.prev_kv,
-            held: Vec::new(),
-            reserved: Vec::new(),
-        };
-        let batches =
-            stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
+        let source = Source { call: self.call.clone(), watcher, wanted, previous: request.prev_kv, held: Vec::new() };
+        let batches = stream::unfold(source, move |mut source| async move {
+            let mut share = source.call.app.events.budget().share(source.call.caller.address);
+            let batch = source.next(&mut share).await;
+            Some(((id, batch, share), source))
+        });
         self.batches.push(Abortable::new(batches.boxed_local(), registration));
         Ok(Ok(()))
     }
@@ -267,38 +276,53 @@ struct Source {
     previous: bool,
     /// Events of a revision that is not complete yet.
     held: Events,
-    /// Their share of the memory for watches.
-    reserved: Vec<Reserved>,
 }
 
 impl Source {
-    async fn next(&mut self) -> Batch {
+    /// The next events. Their memory is added to `share`.
+    async fn next(&mut self, share: &mut Share) -> Batch {
+        let outgoing = &self.call.app.events;
+        let client = self.call.caller.address;
+        let mut overdraft = None;
+        let mut bytes = 0;
+        let mut counted = 0;
         loop {
-            let (events, before) = (self.watcher.next().await?, self.held.len());
+            let events = if self.held.is_empty() {
+                outgoing.with_room(client, async || self.watcher.next().await).await?
+            } else {
+                if overdraft.is_none() {
+                    overdraft = outgoing.room_or_overdraft(client).await;
+                }
+                self.watcher.next().await?
+            };
             let wanted = events.iter().filter(|event| self.wanted[usize::from(event.current.is_none())]);
-            self.held.extend(wanted.map(|event| (event.at.revision, encoded(self.call.codec, event, self.previous))));
+            self.held.extend(wanted.map(|event| (event.at.revision, encoded(&self.call, event, self.previous))));
+            let new = || self.held[counted..].iter().map(|(_, event)| event);
+            share.charge(new().map(|event| OVERHEAD + if Outgoing::is_shared(event) { 0 } else { event.len() }).sum());
+            bytes += new().map(|event| OVERHEAD + event.len()).sum::<usize>();
+            counted = self.held.len();
             let progress = self.watcher.progress();
             let complete = self.held.partition_point(|(revision, _)| *revision <= progress);
             if complete > 0 {
                 let rest = self.held.split_off(complete);
-                self.reserved.clear();
                 return Ok((std::mem::replace(&mut self.held, rest), progress));
             }
-            let bytes = self.held[before..].iter().map(|(_, event)| OVERHEAD + event.len()).sum();
-            // A revision may be too large for the memory of watches. This error makes the client read the keys again.
-            self.reserved
-                .push(self.call.app.events.reserve(bytes).map_err(|_| Rejection::Compacted { oldest: progress + 2 })?);
+            if bytes > MAX_REVISION {
+                // This error makes the client read the keys again.
+                return Err(Rejection::Compacted { oldest: progress + 2 }.into());
+            }
         }
     }
 }
 
-/// An event as a response carries it. All watches over gRPC share it.
-fn encoded(codec: Codec, event: &kv::Event, previous: bool) -> Bytes {
-    let encode = || codec.encode_event(message(event, previous));
-    match codec {
-        Codec::Grpc => event.as_protobuf[usize::from(previous)].get_or_init(encode).clone(),
-        Codec::Json => encode(),
-    }
+/// An event as a response carries it. All watches with the same codec share it.
+fn encoded(call: &Call, event: &kv::Event, previous: bool) -> Bytes {
+    let forms = match call.codec {
+        Codec::Grpc => &event.as_protobuf,
+        Codec::Json => &event.as_json,
+    };
+    let encode = || call.app.events.shared(call.caller.address, call.codec.encode_event(message(event, previous)));
+    forms[usize::from(previous)].get_or_init(encode).clone()
 }
 
 fn message(event: &kv::Event, previous: bool) -> Event {

@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
-use actix_web::HttpResponse;
 use actix_web::body::MessageBody;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use muster_client::api::header as muster;
 use muster_client::api::kv::{self, Item, Value};
@@ -45,10 +45,14 @@ pub(super) fn ok<T: Serialize>(body: &T) -> HttpResponse {
 ///
 /// # Errors
 /// When clients have not read too much yet.
-pub(super) fn counted(response: HttpResponse, outgoing: &Outgoing) -> Result<HttpResponse, TooMuchUnread> {
+pub(super) fn counted(
+    response: HttpResponse,
+    request: &HttpRequest,
+    outgoing: &Outgoing,
+) -> Result<HttpResponse, TooMuchUnread> {
     let (head, body) = response.into_parts();
     match body.try_into_bytes() {
-        Ok(bytes) => Ok(head.set_body(outgoing.body(bytes)?)),
+        Ok(bytes) => Ok(head.set_body(outgoing.body(request.peer_addr(), bytes)?)),
         Err(body) => Ok(head.set_body(body)),
     }
 }

@@ -7,11 +7,12 @@ use actix_web::http::header::{self, HeaderMap};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use muster_listener::Share;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
 use crate::api::AppState;
-use crate::api::admission::Share;
+use crate::api::admission::Overloaded;
 
 /// 4 KiB suffice for a JSON body with a few short fields.
 pub(super) const SHORT: usize = 4 << 10;
@@ -33,12 +34,12 @@ const TRUSTED: usize = 8;
 ///
 /// A declared length over the limit is refused before the body is read. While the client sends, the request does not
 /// count as one in flight.
-pub(super) async fn read<'a>(
-    app: &'a AppState,
+pub(super) async fn read(
+    app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
-) -> Result<(Bytes, Share<'a>), ApiError> {
+) -> Result<(Bytes, Share), ApiError> {
     check_meaning(request.headers())?;
     let declared = request.headers().get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
@@ -47,7 +48,7 @@ pub(super) async fn read<'a>(
     if length > limit {
         return Err(ApiError::too_large(limit));
     }
-    let mut share = app.admission.body(length)?;
+    let mut share = app.admission.body(request.peer_addr(), length)?;
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
@@ -59,12 +60,12 @@ pub(super) async fn read<'a>(
 }
 
 /// Reads a JSON body like [`read`]. An empty one is `{}`.
-pub(super) async fn json<'a, T: DeserializeOwned>(
-    app: &'a AppState,
+pub(super) async fn json<T: DeserializeOwned>(
+    app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
-) -> Result<(T, Share<'a>), ApiError> {
+) -> Result<(T, Share), ApiError> {
     let (bytes, share) = read(app, request, payload, limit).await?;
     let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });
     Ok((parsed.map_err(not_the_json)?, share))
@@ -100,11 +101,11 @@ async fn collect(
     mut payload: Payload,
     declared: Option<u64>,
     limit: usize,
-    share: &mut Share<'_>,
+    share: &mut Share,
 ) -> Result<Bytes, ApiError> {
     let Some(first) = payload.next().await else { return Ok(Bytes::new()) };
     let first = first.map_err(broken)?;
-    share.grow(first.len())?;
+    share.grow(first.len()).map_err(Overloaded::from)?;
     if declared == Some(first.len() as u64) {
         // The body is a slice of the connection's buffer. If it were kept, the buffer could not be used again.
         return Ok(if first.len() <= COPIED { Bytes::copy_from_slice(&first) } else { first });
@@ -118,7 +119,7 @@ async fn collect(
         }
         let Some(piece) = payload.next().await else { return Ok(body.freeze()) };
         let piece = piece.map_err(broken)?;
-        share.grow(piece.len())?;
+        share.grow(piece.len()).map_err(Overloaded::from)?;
         if body.capacity() - body.len() < piece.len() && body.len() >= declared / TRUSTED {
             // Enough has arrived to trust the declared length. Before that, the buffer grows with the body.
             body.reserve(declared.saturating_sub(body.len()));
@@ -151,7 +152,7 @@ mod tests {
         let mut payload: dev::Payload = dev::Payload::Stream { payload: Box::pin(pieces) };
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
         let (admission, length) = (Admission::new(16 << 20), mib << 20);
-        let (mut share, since) = (admission.body(length).unwrap(), tokio::time::Instant::now());
+        let (mut share, since) = (admission.body(None, length).unwrap(), tokio::time::Instant::now());
         let body = in_time(length, collect(payload, Some(length as u64), length, &mut share)).await;
         (body.is_ok_and(|body| body.len() == length), since.elapsed())
     }

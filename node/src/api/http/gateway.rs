@@ -1,4 +1,4 @@
-//! etcd's API over HTTP/1.1: the JSON gateway under `/v3/`, `/version` and `/health`.
+//! etcd's API without gRPC: the JSON gateway under `/v3/`, `/version` and `/health`.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use muster_etcd::{Code, Method, Status, grpc};
+use muster_listener::Outgoing;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
@@ -40,19 +41,17 @@ pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Pa
     };
     let answered = async {
         match call(app, request, payload, method).await? {
-            Reply::One(response) => {
-                Ok(HttpResponse::Ok().body(app.outgoing.body(response).map_err(|_| Status::TIMEOUT)?))
-            }
-            Reply::Many(pieces) if !method.streams() => Ok(HttpResponse::Ok().streaming(pieces)),
+            Reply::One(response) => Ok(HttpResponse::Ok().body(Outgoing::in_pieces(response))),
+            Reply::Long(pieces) => Ok(HttpResponse::Ok().streaming(pieces)),
             Reply::Many(responses) => {
-                let lines =
-                    responses.map(|line| line.unwrap_or_else(|status| format!("{}\n", error(&status, true)).into()));
+                let lines = responses
+                    .map(|line| line.unwrap_or_else(|status| vec![format!("{}\n", error(&status, true)).into()]));
                 match method {
                     Method::Watch | Method::Observe => {
-                        muster_listener::endless_chunks(HttpResponse::Ok(), lines.boxed_local())
+                        muster_listener::endless(request, HttpResponse::Ok(), &app.events, lines.boxed_local())
                             .map_err(|_| Status::OVERLOADED)
                     }
-                    _ => Ok(HttpResponse::Ok().streaming(lines.map(Ok::<_, Status>))),
+                    _ => Ok(HttpResponse::Ok().streaming(lines.flat_map(stream::iter).map(Ok::<_, Status>))),
                 }
             }
         }
@@ -70,11 +69,12 @@ pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Pa
 
 async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, method: Method) -> Result<Reply, Status> {
     let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
+    let peer = muster_listener::peer(request);
     let head = Head {
         method,
         codec: Codec::Json,
         proof: header(AUTHORIZATION.as_str()).or_else(|| header("grpc-metadata-token")),
-        peer: muster_listener::peer(request),
+        peer: peer.as_deref(),
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),
     };

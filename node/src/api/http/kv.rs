@@ -43,9 +43,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     allow()?;
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
-        (None, Some(wait)) => Box::pin(long_poll(app, &key, &conditions, freshness, wait, timeout)).await?,
+        (None, Some(wait)) => Box::pin(long_poll(app, request, &key, &conditions, freshness, wait, timeout)).await?,
         (_, None) => {
-            let _aside = aside(app, freshness)?;
+            let _aside = aside(app, request, freshness)?;
             app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
         }
     };
@@ -55,7 +55,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
         (Verdict::Go | Verdict::NotModified, None) => ApiError::no_such_key().into_response(),
         (Verdict::NotModified, Some(found)) => with_tags(HttpResponse::NotModified().finish(), found),
-        (Verdict::Go, Some(found)) => value(app, found)?,
+        (Verdict::Go, Some(found)) => value(app, request, found)?,
     };
     answer::quality(response.headers_mut(), &reading);
     Ok(response)
@@ -64,13 +64,14 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
 /// Reads a key once it differs from the client's copy, or after `wait`. Without `If-None-Match`, the client has none.
 async fn long_poll(
     app: &AppState,
+    request: &HttpRequest,
     key: &Key,
     conditions: &OfRead,
     freshness: Freshness,
     wait: Duration,
     timeout: Duration,
 ) -> Result<Reading<Option<Versioned>>, ApiError> {
-    let (until, _aside) = (Instant::now() + wait, app.admission.await_others()?);
+    let (until, _aside) = (Instant::now() + wait, app.admission.await_others(request.peer_addr())?);
     // A node that is behind the client must not report its older value as a change.
     app.keyspace.catch_up(conditions.newest_known(), Instant::now() + timeout).await?;
     let mut is_over = false;
@@ -84,8 +85,8 @@ async fn long_poll(
 }
 
 /// A value as it was written. It may come from anyone, so a browser must neither guess its type nor run it.
-fn value(app: &AppState, found: &Versioned) -> Result<HttpResponse, ApiError> {
-    let mut response = HttpResponse::Ok().body(app.outgoing.body(found.value.clone())?);
+fn value(app: &AppState, request: &HttpRequest, found: &Versioned) -> Result<HttpResponse, ApiError> {
+    let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), found.value.clone())?);
     value_headers(response.headers_mut(), found.content_type.as_deref());
     Ok(with_tags(response, found))
 }
@@ -172,18 +173,18 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     allow()?;
     // Taken first: a page from before the history began cannot be continued at its revision.
     let history = app.keyspace.history();
-    let aside = aside(app, freshness)?;
+    let aside = aside(app, request, freshness)?;
     let reading = app.keyspace.list(wanted, freshness, timeout).await?;
     drop(aside);
     allow()?;
     // Checked before the page is encoded, which costs many times as much as reading it.
-    app.outgoing.has_room(reading.data.size() / 3 * 4)?;
+    app.outgoing.has_room(request.peer_addr(), reading.data.size() / 3 * 4)?;
     let mut response = answer::ok(&answer::page(&reading.data, keys_only));
     answer::quality(response.headers_mut(), &reading);
     if let Some(history) = history {
         response.headers_mut().insert(answer::OLDEST_REVISION, history.oldest_revision().into());
     }
-    Ok(answer::counted(response, &app.outgoing)?)
+    Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
 /// `GET` and `HEAD /history/{key}`.
@@ -194,7 +195,7 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     query.finish()?;
     let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
     allow()?;
-    let aside = aside(app, freshness)?;
+    let aside = aside(app, request, freshness)?;
     let reading = app.keyspace.versions(key.clone(), page, freshness, timeout).await?;
     drop(aside);
     allow()?;
@@ -204,7 +205,7 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     let next = versions.last().filter(|_| *more).map(|(revision, _)| revision - 1);
     let mut response = answer::ok(&History { events, next });
     answer::quality(response.headers_mut(), &reading);
-    Ok(answer::counted(response, &app.outgoing)?)
+    Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
 /// `POST /compact`.
@@ -222,9 +223,15 @@ pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payl
 }
 
 /// Sets a read aside that waits for a later revision. It may wait for a minute, and takes no other request's place.
-pub(super) fn aside(app: &AppState, freshness: Freshness) -> Result<Option<Aside<'_>>, ApiError> {
+pub(super) fn aside<'a>(
+    app: &'a AppState,
+    request: &HttpRequest,
+    freshness: Freshness,
+) -> Result<Option<Aside<'a>>, ApiError> {
     match freshness.min_revision {
-        Some(revision) if revision > app.keyspace.revision() => Ok(Some(app.admission.await_others()?)),
+        Some(revision) if revision > app.keyspace.revision() => {
+            Ok(Some(app.admission.await_others(request.peer_addr())?))
+        }
         _ => Ok(None),
     }
 }

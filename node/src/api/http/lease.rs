@@ -44,7 +44,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
     let response = answer::ok(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
-    Ok(answer::counted(response, &app.outgoing)?)
+    Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
 /// `DELETE /leases/{id}`.
@@ -82,7 +82,7 @@ pub(super) async fn lock(
     if let LockLease::Given(id) = lease {
         app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     }
-    let _aside = app.admission.await_others()?;
+    let _aside = app.admission.await_others(request.peer_addr())?;
     match app.keyspace.lock(&lock, (lease, value), wait, muster_listener::client_left(request), timeout).await? {
         Some(holder) => Ok(held(holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),

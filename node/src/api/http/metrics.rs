@@ -89,8 +89,12 @@ pub(super) async fn get(app: &AppState) -> HttpResponse {
     text.gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
     let waiting = app.admission.waiting();
     text.gauge("muster_http_waiting", "Reads that wait for a revision. They do not count as in flight.", waiting);
-    let answers = app.outgoing.bytes();
-    text.gauge("muster_http_answer_bytes", "Bytes of long responses that clients have not read yet.", answers);
+    let answers = app.outgoing.budget().used() + app.events.budget().used();
+    text.gauge(
+        "muster_http_answer_bytes",
+        "Bytes of long responses and events that clients have not read yet.",
+        answers,
+    );
     let bodies = app.admission.body_bytes();
     text.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
     app.etcd.write(&mut text);

@@ -324,7 +324,7 @@ impl Route {
 /// Identifies the client, checks its level, and stores it in the request.
 async fn let_in(app: &AppState, request: &HttpRequest, level: Level) -> Result<(), ApiError> {
     let proof = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let caller = app.gate.identify(proof, muster_listener::peer(request)).await?;
+    let caller = app.gate.identify(proof, muster_listener::peer(request).as_deref()).await?;
     app.gate.allow(&caller, level)?;
     request.extensions_mut().insert(caller);
     Ok(())
@@ -338,6 +338,11 @@ async fn guarded(
     at: At<'_>,
 ) -> Result<HttpResponse, ApiError> {
     let level = at.route.level(at.verb);
+    if level != Level::Anyone
+        && let Some(peer) = muster_listener::peer(request).filter(|peer| !peer.is_trusted())
+    {
+        app.gate.recognize(request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes), &peer);
+    }
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
     // A put catches up later, in `kv::write`, so that its body counts against the budget while it waits.
     let needs_leader =

@@ -53,12 +53,12 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         versions if wants_all && !found.record.is_deleted() => {
             // Checked before the values are copied, and encoded as longer text.
             let values = versions.iter().filter_map(|version| version.value.as_ref());
-            app.outgoing.has_room(values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
+            app.outgoing.has_room(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
             let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context.clone()) };
-            answer::counted(response, &app.outgoing)?
+            answer::counted(response, request, &app.outgoing)?
         }
         [Version { value: Some(value), content_type, .. }, ..] => {
-            let mut response = HttpResponse::Ok().body(app.outgoing.body(value.clone())?);
+            let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), value.clone())?);
             value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
             response
         }
@@ -120,7 +120,7 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     let keys: Vec<String> = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
     let next = keys.last().filter(|_| more).cloned();
     let response = answer::ok(&RingKeys { keys, next, complete: missing.is_empty(), missing_slots: missing });
-    Ok(answer::counted(response, &app.outgoing)?)
+    Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
 /// The key of a path, if the client may use it.

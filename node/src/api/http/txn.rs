@@ -41,7 +41,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let succeeded = done.path.first() == Some(&true);
     let mut response = answer::ok(&TxnAnswer { succeeded, revision: done.revision, results: results.collect() });
     answer::revision(response.headers_mut(), done.revision);
-    answer::counted(response, &app.outgoing).map_err(|unread| match txn.only_reads() {
+    answer::counted(response, request, &app.outgoing).map_err(|unread| match txn.only_reads() {
         true => unread.into(),
         false => WriteError::NoResults(done.revision, ReadError::Overloaded).into(),
     })

@@ -13,7 +13,6 @@
 //! id: 7
 //! ```
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use muster_client::api::watch::{self as json, Events, Progress};
 use muster_client::api::{ErrorCode, Key};
+use muster_listener::{Parts, Remote};
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
@@ -45,8 +45,6 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 const LARGEST_POLL: usize = 32 << 20;
 /// 512 bytes hold an event with a value of 256.
 const USUAL_EVENT: usize = 512;
-/// A watch does not copy an event of more than 64 KiB. So a thousand watches need its memory only once.
-const SHARED_EVENT: usize = 64 << 10;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
 const LAST_EVENT_ID: &str = "last-event-id";
 
@@ -75,7 +73,7 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     if every < SHORTEST_PROGRESS {
         return Err(query::bad("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
-    let (began, aside) = (Instant::now(), kv::aside(app, freshness)?);
+    let (began, aside) = (Instant::now(), kv::aside(app, request, freshness)?);
     let caller = caller(request);
     app.gate.allow_read(&caller, &keys)?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
@@ -85,28 +83,28 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let polled = poll(app, watcher, previous, began + wait).await;
+        let polled = poll(app, request, watcher, previous, began + wait).await;
         return app.gate.allow_read(&caller, &keys).map_err(Into::into).and(polled);
     }
     let watch =
-        Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, ready: VecDeque::new() };
+        Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, client: request.peer_addr() };
     let pieces = stream::unfold(Some(watch), async |watch| {
         let mut watch = watch?;
         Some(match watch.next().await {
             Ok(piece) => (piece, Some(watch)),
-            Err(error) => (final_event(&error), None),
+            Err(error) => (vec![final_event(&error)], None),
         })
     });
     let mut head = HttpResponse::Ok();
     // nginx would hold the events back.
     head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
-    Ok(muster_listener::endless(head, pieces.boxed_local())?)
+    Ok(muster_listener::endless(request, head, &app.events, pieces.boxed_local())?)
 }
 
 /// Waits until this node has the revision that the client has `seen`. The client may have it from a deleted cluster, and
 /// its watch would then skip every change up to that revision.
 async fn refuse_future(app: &AppState, request: &HttpRequest, seen: u64, deadline: Instant) -> Result<(), ApiError> {
-    let _aside = app.admission.await_others()?;
+    let _aside = app.admission.await_others(request.peer_addr())?;
     app.keyspace.catch_up(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
@@ -143,8 +141,14 @@ fn resumed(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
 }
 
 /// Waits for events, and answers with whole revisions.
-async fn poll(app: &AppState, mut watcher: Watcher, previous: bool, until: Instant) -> Result<HttpResponse, ApiError> {
-    let _aside = app.admission.await_others()?;
+async fn poll(
+    app: &AppState,
+    request: &HttpRequest,
+    mut watcher: Watcher,
+    previous: bool,
+    until: Instant,
+) -> Result<HttpResponse, ApiError> {
+    let _aside = app.admission.await_others(request.peer_addr())?;
     let (mut events, mut bytes, latest) = (Vec::<json::Event>::new(), 0, app.keyspace.revision());
     loop {
         let progress = watcher.progress();
@@ -153,7 +157,7 @@ async fn poll(app: &AppState, mut watcher: Watcher, previous: bool, until: Insta
             Some(last) if last > progress => None,
             None if progress < latest && Instant::now() < until + CATCH_UP => Some(until + CATCH_UP),
             None if Instant::now() < until => Some(until),
-            _ => return polled(app, Events { next: progress + 1, events }),
+            _ => return polled(app, request, Events { next: progress + 1, events }),
         };
         let next = tokio::select! {
             next = watcher.step() => next?,
@@ -162,15 +166,15 @@ async fn poll(app: &AppState, mut watcher: Watcher, previous: bool, until: Insta
         };
         for event in next {
             if bytes > POLL_BYTES && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision) {
-                return polled(app, Events { next: event.at.revision, events });
+                return polled(app, request, Events { next: event.at.revision, events });
             }
-            bytes += encoded(app, &event, previous)?.len();
+            bytes += encoded(app, request.peer_addr(), &event, previous).len();
             events.push(to_json(&event, previous));
         }
         if let Some(next) = events.last().map(json::Event::revision).filter(|_| bytes > LARGEST_POLL) {
             events.retain(|event| event.revision() < next);
             if !events.is_empty() {
-                return polled(app, Events { next, events });
+                return polled(app, request, Events { next, events });
             }
             let message = "the next revision is too large for a long poll; watch without `wait`";
             return Err(ReadError::TooLarge(message.to_owned()).into());
@@ -178,8 +182,8 @@ async fn poll(app: &AppState, mut watcher: Watcher, previous: bool, until: Insta
     }
 }
 
-fn polled(app: &AppState, events: Events) -> Result<HttpResponse, ApiError> {
-    Ok(answer::counted(answer::ok(&events), &app.outgoing)?)
+fn polled(app: &AppState, request: &HttpRequest, events: Events) -> Result<HttpResponse, ApiError> {
+    Ok(answer::counted(answer::ok(&events), request, &app.outgoing)?)
 }
 
 /// An open stream of events.
@@ -191,16 +195,12 @@ struct Stream {
     /// The time between two `progress` events.
     every: Duration,
     progress_at: Instant,
-    /// Pieces that wait to be sent.
-    ready: VecDeque<Bytes>,
+    client: Remote,
 }
 
 impl Stream {
     /// The next piece of the body.
-    async fn next(&mut self) -> Result<Bytes, ApiError> {
-        if let Some(piece) = self.ready.pop_front() {
-            return Ok(piece);
-        }
+    async fn next(&mut self) -> Result<Parts, ApiError> {
         let keyspace = &self.app.keyspace;
         // The timer alone would not fire while the watch always has events.
         let events = match Instant::now() >= self.progress_at {
@@ -208,35 +208,26 @@ impl Stream {
             false => tokio::select! {
                 biased;
                 stopping = keyspace.stopped() => return Err(stopping.into()),
-                events = self.watcher.next() => Some(events?),
+                events = self.app.events.with_room(self.client, async || self.watcher.next().await) => Some(events?),
                 () = sleep_until(self.progress_at) => None,
             },
         };
         self.app.gate.allow_read(&self.caller, self.watcher.keys())?;
-        let (mut piece, progress) = (Vec::new(), self.watcher.progress());
-        let end = |piece: &mut Vec<u8>, id: Option<u64>| {
-            piece.extend(id.into_iter().flat_map(|id| format!("id: {id}\n").into_bytes()));
-            piece.push(b'\n');
-        };
+        let progress = self.watcher.progress();
+        let end = |id: Option<u64>| id.map_or(Bytes::from_static(b"\n"), |id| format!("id: {id}\n\n").into());
         let Some(events) = events else {
             self.progress_at = Instant::now() + self.every;
-            piece = message("progress", &Progress { revision: progress, leader: keyspace.leader() });
-            end(&mut piece, Some(progress));
-            return Ok(piece.into());
+            let lines = message("progress", &Progress { revision: progress, leader: keyspace.leader() });
+            return Ok(self.app.events.message(self.client, &[lines.into(), end(Some(progress))]));
         };
-        piece.reserve(events.len() * USUAL_EVENT);
+        let mut parts = Vec::with_capacity(2 * events.len());
         for (at, event) in events.iter().enumerate() {
-            let (revision, lines) = (event.at.revision, encoded(&self.app, event, self.previous)?);
+            let revision = event.at.revision;
             let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
-            if lines.len() > SHARED_EVENT {
-                self.ready.extend([self.app.events.counted(std::mem::take(&mut piece).into())?, lines.clone()]);
-            } else {
-                piece.extend_from_slice(lines);
-            }
-            end(&mut piece, is_last.then_some(revision));
+            parts.push(encoded(&self.app, self.client, event, self.previous).clone());
+            parts.push(end(is_last.then_some(revision)));
         }
-        self.ready.push_back(self.app.events.counted(piece.into())?);
-        Ok(self.ready.pop_front().unwrap_or_default())
+        Ok(self.app.events.message(self.client, &parts))
     }
 }
 
@@ -245,14 +236,11 @@ fn to_json(event: &Event, previous: bool) -> json::Event {
 }
 
 /// The lines `event` and `data` of an event. All watches share them.
-fn encoded<'a>(app: &AppState, event: &'a Event, previous: bool) -> Result<&'a Bytes, ApiError> {
-    let shared = &event.as_text[usize::from(previous)];
-    if let Some(lines) = shared.get() {
-        return Ok(lines);
-    }
-    let name = if event.current.is_some() { "put" } else { "delete" };
-    let lines = app.events.counted(message(name, &to_json(event, previous)).into())?;
-    Ok(shared.get_or_init(|| lines))
+fn encoded<'a>(app: &AppState, client: Remote, event: &'a Event, previous: bool) -> &'a Bytes {
+    event.as_text[usize::from(previous)].get_or_init(|| {
+        let name = if event.current.is_some() { "put" } else { "delete" };
+        app.events.shared(client, message(name, &to_json(event, previous)).into())
+    })
 }
 
 /// The event with which a stream ends.

@@ -78,6 +78,7 @@ impl<'a> Record<'a> {
             previous: if self.previous.is_empty() { None } else { Some(parse(self.previous)?) },
             as_text: Default::default(),
             as_protobuf: Default::default(),
+            as_json: Default::default(),
         })
     }
 }

@@ -293,6 +293,7 @@ impl Model {
             previous,
             as_text: Default::default(),
             as_protobuf: Default::default(),
+            as_json: Default::default(),
         });
     }
 

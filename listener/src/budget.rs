@@ -1,0 +1,200 @@
+//! A limit that all clients share, and that no single client can use up.
+//!
+//! ```text
+//! 0                            3/4       7/8      limit               5/4
+//! ├── open to every client ─────┼─────────┴─────────┴──── reserve ─────┤
+//!                                 one connection    one address
+//!                                 ends here         ends here
+//! ```
+//!
+//! - An address may hold as much of the reserve as it leaves free, and a connection a third of that.
+//! - The open part costs one atomic operation. The budget notes the holders only for the reserve.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+/// The remote address of a connection, by which budgets tell clients apart.
+pub type Remote = Option<SocketAddr>;
+
+/// A number of bytes or places. Its clones share them.
+#[derive(Debug, Clone)]
+pub struct Budget(Arc<Ledger>);
+
+#[derive(Debug)]
+struct Ledger {
+    limit: usize,
+    used: AtomicUsize,
+    /// The part of the reserve that each holder has.
+    reserve: Mutex<HashMap<Holder, usize>>,
+}
+
+/// A unit of fairness.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Holder {
+    /// One connection.
+    Connection(Remote),
+    /// All connections from one IP address.
+    Address(Option<IpAddr>),
+}
+
+/// A part of a budget. Dropping it gives it back.
+#[derive(Debug)]
+pub struct Share {
+    budget: Budget,
+    client: Remote,
+    amount: usize,
+    /// The part of `amount` that came from the reserve.
+    reserved: usize,
+}
+
+/// The client has taken its part of a budget. It may try again a little later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NoRoom;
+
+impl Budget {
+    /// A budget of which one address may take `limit`, and all clients together a quarter more.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Ledger { limit, used: AtomicUsize::new(0), reserve: Mutex::default() }))
+    }
+
+    /// The most that one address may take.
+    pub fn limit(&self) -> usize {
+        self.0.limit
+    }
+
+    /// The sum of all shares.
+    pub fn used(&self) -> usize {
+        self.0.used.load(Ordering::Relaxed)
+    }
+
+    /// Whether only the reserve is left.
+    pub fn is_tight(&self) -> bool {
+        self.used() > self.open_part()
+    }
+
+    /// Whether a client could take `amount` now.
+    pub fn has_room(&self, client: Remote, amount: usize) -> bool {
+        let used = self.used().saturating_add(amount);
+        used <= self.open_part() || self.is_fair(&self.0.reserve.lock(), client, amount)
+    }
+
+    /// A share that is still empty.
+    pub fn share(&self, client: Remote) -> Share {
+        Share { budget: self.clone(), client, amount: 0, reserved: 0 }
+    }
+
+    /// A share of `amount`.
+    ///
+    /// # Errors
+    /// When the client has no room for it.
+    pub fn take(&self, client: Remote, amount: usize) -> Result<Share, NoRoom> {
+        let mut share = self.share(client);
+        share.grow(amount)?;
+        Ok(share)
+    }
+
+    fn open_part(&self) -> usize {
+        self.0.limit - self.0.limit / 4
+    }
+
+    /// Whether a client that takes `amount` leaves enough of the reserve to others.
+    fn is_fair(&self, reserve: &HashMap<Holder, usize>, client: Remote, amount: usize) -> bool {
+        let beyond = self.used().saturating_add(amount).saturating_sub(self.open_part());
+        let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
+        let held = |holder| reserve.get(&holder).unwrap_or(&0) + amount.min(beyond);
+        let [connection, address] = Holder::of(client).map(held);
+        connection <= free / 3 && address <= free
+    }
+}
+
+impl Holder {
+    /// The connection of a client, and its address.
+    pub fn of(client: Remote) -> [Self; 2] {
+        [Self::Connection(client), Self::Address(client.map(|client| client.ip()))]
+    }
+}
+
+impl Share {
+    /// Takes more.
+    ///
+    /// # Errors
+    /// When the client has no room for it.
+    pub fn grow(&mut self, amount: usize) -> Result<(), NoRoom> {
+        self.add(amount, true)
+    }
+
+    /// Takes more, even without room. This is for memory that is already in use.
+    pub fn charge(&mut self, amount: usize) {
+        let _: Result<_, _> = self.add(amount, false);
+    }
+
+    fn add(&mut self, amount: usize, needs_room: bool) -> Result<(), NoRoom> {
+        let ledger = &self.budget.0;
+        let open_part = self.budget.open_part();
+        let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
+        // Relaxed, because the count publishes nothing else.
+        if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
+            let mut reserve = ledger.reserve.lock();
+            if needs_room && !self.budget.is_fair(&reserve, self.client, amount) {
+                return Err(NoRoom);
+            }
+            let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
+            // At least 1, so that dropping the share removes its holders.
+            let reserved = used.saturating_sub(open_part).clamp(1, amount);
+            for holder in Holder::of(self.client) {
+                *reserve.entry(holder).or_default() += reserved;
+            }
+            self.reserved += reserved;
+        }
+        self.amount += amount;
+        Ok(())
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let ledger = &self.budget.0;
+        ledger.used.fetch_sub(self.amount, Ordering::Relaxed);
+        if self.reserved == 0 {
+            return;
+        }
+        let mut reserve = ledger.reserve.lock();
+        for holder in Holder::of(self.client) {
+            if let Some(held) = reserve.remove(&holder).filter(|held| *held > self.reserved) {
+                reserve.insert(holder, held - self.reserved);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greedy_clients_leave_room_for_others() {
+        let budget = Budget::new(800);
+        let mut shares = Vec::new();
+        let mut take_all = |host: u8, ports: std::ops::Range<u16>| {
+            for port in ports {
+                let client = Some(SocketAddr::from(([10, 0, 0, host], port)));
+                shares.extend(std::iter::from_fn(|| budget.take(client, 1).ok()));
+                assert!(!budget.has_room(client, 1));
+            }
+            budget.used()
+        };
+        assert_eq!(take_all(1, 0..1), 700, "one connection");
+        assert_eq!(take_all(1, 1..100), 800, "one address");
+        assert_eq!(take_all(2, 0..100), 900);
+        assert!((3..100).all(|host| take_all(host, 0..100) <= 1_000));
+        shares[0].charge(5_000);
+        assert!(!budget.has_room(None, 0));
+        drop(shares);
+        assert_eq!(budget.used(), 0);
+        assert!(budget.0.reserve.lock().is_empty());
+    }
+}
