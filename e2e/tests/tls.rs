@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use muster_client::http::Credentials;
 use muster_e2e::cli::{muster, muster_reading, run};
@@ -87,6 +87,31 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     socket.set_read_timeout(Some(SOON)).unwrap();
     socket.write_all(b"\x16\x03\x01\0\x05hello").unwrap();
     socket.read_to_end(&mut Vec::new()).unwrap();
+
+    // Like a proxy, curl offers both versions of HTTP. It gets the one that gRPC needs, and every call works with it.
+    let curl = |args: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "--cacert", &ca, "--cert", &file("ann.pem"), "--key", &file("ann.key")]);
+        curl.args(["--max-time", "20", "--no-buffer", "--include"]).args(args).stdout(Stdio::piped()).spawn().unwrap()
+    };
+    let key_url = format!("{url}/kv/h2");
+    let cases: [(&[&str], u16, &str); 7] = [
+        (&["-XPUT", "-dvalue", &key_url], 201, "\"created\":true"),
+        (&["-d", r#"{"key":"aDI="}"#, &format!("{url}/v3/kv/range")], 200, "dmFsdWU="),
+        (&["--head", &key_url], 200, "content-length: 5"),
+        (&[&format!("{url}/watch?key=h2&from=2")], 200, "event: put"),
+        (&["-d", r#"{"create_request":{"key":"aDI="}}"#, &format!("{url}/v3/watch")], 200, "\"created\":true"),
+        (&["-HHost: evil.example", &key_url], 403, "does not know the host name"),
+        (&[&format!("{registry}/nodes")], 401, "--registry-token"),
+    ];
+    for (args, status, text) in cases {
+        let mut process = curl(args);
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert_eq!(lines.next().unwrap().trim(), format!("HTTP/2 {status}"), "{args:?}");
+        assert!(lines.any(|line| line.contains(text)), "{args:?}");
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
 
     // The common name is the user, in both protocols.
     by("root", &["-e", &url, "user", "add", "root", "--no-password"]).await.exits(0);

@@ -88,6 +88,7 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     }
     let ends = streams.iter_mut().map(|stream| Box::pin(stream.next::<PutResponse>()));
     assert_eq!(futures_util::future::select_all(ends).await.0, Err(Status::OVERLOADED));
+    put(&client, "large", vec![7; 1 << 20], 0).await;
     drop(streams);
 
     // 1 GB of responses that the client does not read.
@@ -106,6 +107,7 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     assert!(grown < 450, "the node has grown by {grown} MiB");
     put(&client, "small", "", 0).await;
     assert_eq!(range(&client, prefix("small")).await.count, 1);
+    assert_eq!(range(&client, prefix("large")).await.count, 1, "other clients have room for long responses");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 mod differential;
+mod fairness;
 mod hostile;
 mod kubernetes;
 mod requests;
