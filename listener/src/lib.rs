@@ -241,6 +241,13 @@ pub async fn client_left(request: &HttpRequest) {
     let _: Result<_, _> = progress.has_left.subscribe().wait_for(|has_left| *has_left).await;
 }
 
+/// Exempts a request from [`Limits::answer`]. Call it after the body was read, and limit the number of such requests.
+pub fn lift_answer_limit(request: &HttpRequest) {
+    if let Some(progress) = request.conn_data::<Rc<Progress>>() {
+        progress.begin_waiting();
+    }
+}
+
 /// The other end of a request's connection.
 pub fn peer(request: &HttpRequest) -> Option<Rc<Peer>> {
     request.conn_data().cloned().or_else(|| request.extensions().get().cloned())

@@ -43,6 +43,8 @@ enum Phase {
     Resting,
     /// The rest of a request, or its answer.
     Asking,
+    /// An answer that may take any time.
+    Waiting,
     /// The client, which has to read.
     Stuck,
     /// The next piece of an [endless](crate::endless) body, which has limits of its own.
@@ -136,6 +138,13 @@ impl Progress {
     /// Whether the client does not read.
     pub(crate) fn is_stuck(&self) -> bool {
         self.phase.get() == Phase::Stuck
+    }
+
+    /// The request is complete, and its answer may take any time.
+    pub(crate) fn begin_waiting(&self) {
+        if !self.is_stuck() {
+            self.enter(Phase::Waiting);
+        }
     }
 
     /// The head of an endless body was sent.
@@ -258,7 +267,7 @@ impl Watch {
                 Phase::Resting => self.resting,
                 Phase::Asking => self.asking,
                 Phase::Stuck => self.stuck,
-                Phase::Endless => u32::MAX,
+                Phase::Waiting | Phase::Endless => u32::MAX,
             };
             // The first tick may come at once.
             if ticks > limit {

@@ -22,6 +22,13 @@ async fn endless(request: HttpRequest) -> HttpResponse {
         .unwrap_or_else(|_| HttpResponse::ServiceUnavailable().body("first"))
 }
 
+/// Answers after twice the limit.
+async fn late(request: HttpRequest) -> HttpResponse {
+    muster_listener::lift_answer_limit(&request);
+    rt::time::sleep(Duration::from_secs(4)).await;
+    HttpResponse::Ok().finish()
+}
+
 fn served(connections_per_worker: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap();
@@ -44,6 +51,7 @@ fn served(connections_per_worker: usize) -> SocketAddr {
                     .route("/short", web::get().to(|| async { HttpResponse::Ok().body("short") }))
                     .route("/long", web::get().to(|| async { HttpResponse::Ok().body(vec![b'x'; LONG]) }))
                     .route("/endless", web::get().to(endless))
+                    .route("/late", web::get().to(late))
                     .route("/put", web::put().to(|_: Bytes| async { HttpResponse::Ok().finish() }))
                     .route("/refuse", web::put().to(HttpResponse::PayloadTooLarge));
             })
@@ -94,6 +102,15 @@ fn the_head_of_a_later_request_has_a_time_limit() {
     asks(&mut stream);
     stream.write_all(b"GET /short HTT").unwrap();
     assert!(closed(stream) > Duration::from_secs(1));
+}
+
+#[test]
+fn a_handler_can_lift_the_time_limit_of_its_answer() {
+    let mut stream = connect(served(100));
+    stream.write_all(b"GET /late HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut answer = [0; 12];
+    stream.read_exact(&mut answer).unwrap();
+    assert_eq!(&answer, b"HTTP/1.1 200");
 }
 
 #[test]

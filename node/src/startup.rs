@@ -248,6 +248,7 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         }
         keyspace.stop_waiting();
         http.stop().await;
+        keyspace.finish_cleanups().await;
         if let Some(discovery) = &discovery {
             if matches!(end, Ok(End::Left)) { discovery.leave().await } else { discovery.stop().await }
         }

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use muster_client::api::txn::Relation;
 use muster_e2e::torture::coordination::{ACCOUNTS, Ask, Change, Coordination, Door, LOCK, Message, Reply, TTL, WAIT};
 use muster_e2e::torture::operation::Micros;
 use muster_node::kv::service::Keyspace;
 use muster_node::kv::{
-    Compare, Field, Freshness, Keys, Lifetime, LockLease, LockName, Page, PageQuery, Put, ReadError, Rejection, Step,
-    StepResult, Txn, WriteError,
+    Compare, Field, Freshness, Keys, Lifetime, LockLease, LockName, LockRequest, Page, PageQuery, Put, ReadError,
+    Rejection, Step, StepResult, Txn, WriteError,
 };
 use muster_world::disk;
 use tokio::sync::mpsc;
@@ -100,22 +99,18 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             keyspace.write(Put { lifetime, ..Put::new(key, "") }.into(), None, TIMEOUT).await.map(|_| Reply::Done)?
         }
         Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
-        Ask::Lock => match keyspace
-            .lock(
-                &LockName::new(&LOCK.into()),
-                (LockLease::New(TTL), Bytes::new()),
-                WAIT,
-                std::future::pending(),
-                TIMEOUT,
-            )
-            .await?
-        {
-            Some(holder) => Reply::Locked(holder.token, holder.lease),
-            None => Reply::Failed("the lock is taken".to_owned()),
-        },
+        Ask::Lock => lock(keyspace, LockLease::New(TTL), Some(WAIT)).await?,
         Ask::Unlock(token) => {
             keyspace.unlock(&LockName::new(&LOCK.into()), token, TIMEOUT).await?.map_or(Reply::Gone, |_| Reply::Done)
         }
+    })
+}
+
+async fn lock(keyspace: &Arc<Keyspace>, lease: LockLease, wait: Option<Duration>) -> Result<Reply, WriteError> {
+    let request = LockRequest { name: LockName::new(&LOCK.into()), lease, value: None, wait, timeout: TIMEOUT };
+    Ok(match keyspace.lock(&request).await? {
+        Some(holder) => Reply::Locked(holder.token, holder.lease),
+        None => Reply::Failed("the lock is taken".to_owned()),
     })
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::Method;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
@@ -34,6 +35,8 @@ pub struct Lease {
     /// When the client sent the last request that succeeded; `None` once the cluster has ended the lease.
     confirmed: Arc<watch::Sender<Option<Moment>>>,
     renewing: AbortHandle,
+    /// Set while the lease waits for a lock. Its key would block other clients until it expires.
+    pub(super) revokes_on_drop: bool,
 }
 
 impl Client {
@@ -52,7 +55,7 @@ impl Client {
         let Granted { id, ttl: Span(ttl) } = self.grant(ttl).await?;
         let confirmed = Arc::new(watch::Sender::new(Some(asked)));
         let renewing = tokio::spawn(keep_alive(self.clone(), id, ttl, confirmed.clone())).abort_handle();
-        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewing })
+        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewing, revokes_on_drop: false })
     }
 
     /// Grants a lease that the caller renews.
@@ -123,13 +126,22 @@ impl Lease {
     }
 
     /// Ends the lease and deletes its keys.
-    pub async fn revoke(self) -> Result<Revoked, Error> {
-        self.client.revoke(self.id).await
+    pub async fn revoke(mut self) -> Result<Revoked, Error> {
+        let revoked = self.client.revoke(self.id).await;
+        self.revokes_on_drop = false;
+        revoked
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         self.renewing.abort();
+        if self.revokes_on_drop
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let client = self.client.clone();
+            let id = self.id;
+            runtime.spawn(async move { client.revoke(id).await });
+        }
     }
 }

@@ -103,16 +103,20 @@ impl Locking {
 
     /// Waits for the lock until `cancel` is done. Then the client leaves the queue, and returns the output of `cancel`.
     ///
-    /// If the future is dropped instead, its place in the queue blocks others for up to the time to live.
+    /// If the future is dropped instead, a task leaves the queue. A program that exits does not wait for that task.
     pub async fn unless<T>(self, cancel: impl Future<Output = T>) -> Result<Result<Lock, T>, Error> {
         let (path, until, mut cancel) = (path(&self.name)?, Instant::now() + self.wait, pin!(cancel));
         let mut lease = tokio::select! {
             lease = self.client.lease(self.ttl) => lease?,
             cancelled = &mut cancel => return Ok(Err(cancelled)),
         };
+        lease.revokes_on_drop = true;
         let failed = tokio::select! {
             holder = self.queue_up(&path, until, &mut lease) => match holder {
-                Ok(holder) => return Ok(Ok(Lock { holder, client: self.client, lease })),
+                Ok(holder) => {
+                    lease.revokes_on_drop = false;
+                    return Ok(Ok(Lock { holder, client: self.client, lease }));
+                }
                 Err(error) => Err(error),
             },
             cancelled = cancel => Ok(Err(cancelled)),
@@ -153,7 +157,8 @@ impl Locking {
             }
             if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
                 // Queue up again with a new lease. If the grant fails, the next attempt tries again.
-                if let Ok(new) = self.client.lease(self.ttl).await {
+                if let Ok(mut new) = self.client.lease(self.ttl).await {
+                    new.revokes_on_drop = true;
                     // The old key may still exist, and would be ahead of the new one.
                     let _: Result<_, _> = std::mem::replace(lease, new).revoke().await;
                 }

@@ -5,6 +5,7 @@ mod differential;
 mod fairness;
 mod hostile;
 mod kubernetes;
+mod locks;
 mod requests;
 mod streams;
 

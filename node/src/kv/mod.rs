@@ -24,7 +24,7 @@ pub use command::{ClusterOperation, Command, Write};
 pub use error::{ReadError, WriteError};
 pub use event::{Cursor, Event};
 pub use keys::Keys;
-pub use lock::{Holder, LockLease, LockName};
+pub use lock::{Holder, LockLease, LockName, LockRequest};
 pub use memory::Remembered;
 pub use muster_client::api::lease::LeaseId;
 pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};

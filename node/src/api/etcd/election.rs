@@ -11,20 +11,17 @@ use muster_etcd::messages::{
     TxnRequest, TxnResponse, UnlockRequest, prefix_end,
 };
 use muster_etcd::{Code, Status};
+use tokio::time::timeout;
 
 use super::{Call, LONGEST_WAIT, Reply, kv, lease, range};
-use crate::kv::{Condition, Freshness, Holder, Keys, LockLease, LockName, Operation};
+use crate::kv::{Freshness, Holder, Keys, LockLease, LockName, LockRequest};
 
 /// A client without a lease gets one of a minute, as in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
-/// Ten years. The client ends the wait by leaving.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
-/// The delete of a waiter that has left is not repeated for long. The client may return through another node.
-const LEAVE: Duration = Duration::from_millis(500);
 
 /// `Lock`.
 pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
-    let holder = acquire(call, &CampaignRequest { value: Bytes::new(), ..request }).await?;
+    let holder = acquire(call, &request, None).await?;
     Ok(LockResponse { header: call.now(), key: holder.key })
 }
 
@@ -35,11 +32,8 @@ pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, 
 
 /// `Campaign`.
 pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let Holder { token, lease, key, value } = acquire(call, &request).await?;
+    let Holder { token, lease, key, .. } = acquire(call, &request, Some(request.value.clone())).await?;
     let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
-    if value != request.value {
-        proclaim(call, ProclaimRequest { leader: leader.clone(), value: request.value }).await?;
-    }
     Ok(CampaignResponse { header: call.now(), leader })
 }
 
@@ -125,33 +119,18 @@ async fn as_leader(
     kv::txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() }).await
 }
 
-async fn acquire(call: &Call, request: &CampaignRequest) -> Result<Holder, Status> {
+async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Holder, Status> {
     let (name, given) = (LockName::of_etcd(&request.name), lease::id(request.lease));
     // The key of a client must not be too long.
-    range::keys(&[&name.prefix, &[0; 16][..]].concat().into(), &Bytes::new())?;
+    range::keys(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
     let (gate, keyspace) = (&call.app.gate, &call.app.keyspace);
     gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()))?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
     let _aside = call.app.admission.await_others(call.caller.address)?;
-    let mut waiter = Waiter { call, key: given.map(|lease| name.key(lease)) };
-    let lease = (given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given), request.value.clone());
-    let locked = keyspace.lock(&name, lease, FOR_EVER, std::future::pending(), LONGEST_WAIT).await;
-    // After an error, the client asks again with the same lease, and finds its key.
-    waiter.key = None;
+    let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
+    let request = LockRequest { name, lease, value, wait: None, timeout: LONGEST_WAIT };
+    // A client that hangs or is cut off does not cancel its call at the deadline.
+    let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), keyspace.lock(&request)).await;
+    let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
     locked?.ok_or(Status::TIMEOUT)
-}
-
-/// Deletes the key of a client that leaves while it waits. Its lease may live on, and the key would block the lock.
-struct Waiter<'a> {
-    call: &'a Call,
-    key: Option<Bytes>,
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        if let (Some(key), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current()) {
-            let keyspace = self.call.app.keyspace.clone();
-            runtime.spawn(async move { keyspace.write(Operation::Delete(key, Condition::Always), None, LEAVE).await });
-        }
-    }
 }

@@ -108,6 +108,8 @@ struct Call {
     codec: Codec,
     caller: Caller,
     timeout: Duration,
+    /// The timeout that the client has sent, which may be longer.
+    client_timeout: Option<Duration>,
 }
 
 /// Whether a method tells only whether the node is well.
@@ -199,7 +201,7 @@ async fn admit<R>(
     let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
     let limit = if is_client_streaming(method) { STREAMED_REQUEST } else { app.max_request_size() };
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
-    let call = Call { app: app.clone(), codec, caller, timeout };
+    let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
         (_, Requests::Many(requests)) => lease::keep_alive(call, requests),

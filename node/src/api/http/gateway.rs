@@ -13,7 +13,7 @@ use muster_listener::Outgoing;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::{answer, body};
+use super::{answer, body, unless_left};
 use crate::api::AppState;
 use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
 
@@ -56,13 +56,12 @@ pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Pa
             }
         }
     };
-    let mut response = tokio::select! {
-        answered = answered => answered.unwrap_or_else(|status| failed(&status, method.streams())),
-        // A client that waits for a lock must leave the queue when it goes away.
-        () = muster_listener::client_left(request), if matches!(method, Method::Lock | Method::Campaign) => {
-            failed(&Status::new(Code::Canceled, "the client has closed the connection"), false)
-        }
+    let left = |_| Err(Status::new(Code::Canceled, "the client has closed the connection"));
+    let answered = match waits_for_lock(method) {
+        true => unless_left(request, answered).await.unwrap_or_else(left),
+        false => answered.await,
     };
+    let mut response = answered.unwrap_or_else(|status| failed(&status, method.streams()));
     response.headers_mut().insert(CONTENT_TYPE, answer::JSON);
     response
 }
@@ -85,12 +84,19 @@ async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, meth
                 StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
                 _ => Status::new(Code::InvalidArgument, error.body().error.message),
             })?;
+        if waits_for_lock(method) {
+            muster_listener::lift_answer_limit(request);
+        }
         Ok(match etcd::is_client_streaming(method) {
             true => (Requests::Many(stream::iter(objects(body)).map(Ok).boxed_local()), share),
             false => (Requests::One(body), share),
         })
     };
     etcd::answer(app, head, read).await
+}
+
+fn waits_for_lock(method: Method) -> bool {
+    matches!(method, Method::Lock | Method::Campaign)
 }
 
 /// Splits a body into its JSON values. The last piece may be invalid. The body is freed with the last piece.

@@ -14,9 +14,9 @@ use muster_client::api::{ErrorCode, Key};
 use super::error::ApiError;
 use super::kv::{self, Options};
 use super::query::{self, Query};
-use super::{answer, body, caller, idempotency, txn};
+use super::{answer, body, caller, idempotency, txn, unless_left};
 use crate::api::AppState;
-use crate::kv::{Holder, Keys, LeaseId, Lifetime, LockLease, LockName, Operation, Written};
+use crate::kv::{Holder, Keys, LeaseId, Lifetime, LockLease, LockName, LockRequest, Operation, Written};
 
 /// `POST /leases`.
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
@@ -74,16 +74,15 @@ pub(super) async fn lock(
         Lifetime::Lease(id) => LockLease::Given(id),
         _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
     };
-    let (value, wait) = (
-        txn::value(value, text)?.unwrap_or_default(),
-        query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?,
-    );
+    let value = txn::value(value, text)?;
+    let wait = query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
     let lock = allowed(app, request, &name, Access::ReadWrite)?;
     if let LockLease::Given(id) = lease {
         app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     }
     let _aside = app.admission.await_others(request.peer_addr())?;
-    match app.keyspace.lock(&lock, (lease, value), wait, muster_listener::client_left(request), timeout).await? {
+    let wanted = LockRequest { name: lock, lease, value, wait: Some(wait), timeout };
+    match unless_left(request, app.keyspace.lock(&wanted)).await?? {
         Some(holder) => Ok(held(holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
     }
@@ -120,7 +119,7 @@ fn allowed(app: &AppState, request: &HttpRequest, name: &Key, access: Access) ->
     Ok(lock)
 }
 
-fn held(Holder { token, lease, key, value }: Holder) -> HttpResponse {
+fn held(Holder { token, lease, key, value, .. }: Holder) -> HttpResponse {
     answer::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) })
 }
 

@@ -370,6 +370,22 @@ fn caller(request: &HttpRequest) -> Caller {
     request.extensions().get().cloned().unwrap_or_default()
 }
 
+/// Drops a wait when its client closes the connection, so that the request gives up its place.
+async fn unless_left<T>(request: &HttpRequest, wait: impl Future<Output = T>) -> Result<T, ApiError> {
+    tokio::select! {
+        biased;
+        () = muster_listener::client_left(request) => {
+            Err(ApiError::bad_request("the client has closed its side of the connection while the request waited"))
+        }
+        result = wait => Ok(result),
+    }
+}
+
+/// Whether a read may wait for the writes of other clients.
+fn may_wait(request: &HttpRequest) -> bool {
+    request.query_string().split('&').any(|pair| pair.starts_with("wait=") || pair.starts_with("min_revision="))
+}
+
 /// Answers any request.
 async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> HttpResponse {
     let came = Instant::now();
@@ -379,6 +395,9 @@ async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> 
     let answered = match (at, app.admission.request(at.is_some_and(|at| at.route.is_monitoring()))) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
+        (Some(at), Ok(_share)) if verb.only_reads() && may_wait(request) => {
+            Box::pin(unless_left(request, guarded(app, request, payload, at))).await.flatten()
+        }
         (Some(at), Ok(_share)) => guarded(app, request, payload, at).await,
     };
     let response = match answered {

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use muster_client::api::session::Session;
 use muster_cluster::world;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use crate::kv::arrivals::Arrivals;
@@ -31,8 +32,11 @@ const RETRY: Duration = Duration::from_millis(20);
 /// tried every 20 ms would slow down the election that they wait for.
 const CROWD: u32 = 256;
 const RETRY_CROWDED: Duration = Duration::from_secs(1);
+/// A node that stops gives its cleanups 2 s, as it does its requests.
+const CLEANUP_GRACE: Duration = Duration::from_secs(2);
 
-const STOPPING: &str = "this node is stopping; use another one";
+/// The reason why a node that stops refuses a request.
+pub(crate) const STOPPING: &str = "this node is stopping; use another one";
 
 /// The log keyspace of this node.
 #[derive(Debug)]
@@ -49,6 +53,9 @@ pub struct Keyspace {
     had_data: bool,
     /// True once the node stops. Waiting requests then end.
     stopping: watch::Sender<bool>,
+    /// The tasks that clean up after calls. They run on `runtime`, which outlives the threads of the client port.
+    cleanups: TaskTracker,
+    runtime: Handle,
     /// Of this node, for writes that came without a session or a key.
     session: Arc<Session>,
     arrivals: Arrivals,
@@ -82,6 +89,8 @@ impl Keyspace {
             progress,
             had_data,
             stopping: watch::channel(false).0,
+            cleanups: TaskTracker::new(),
+            runtime: Handle::current(),
             session: Session::new(world::uuid().as_u128()),
             arrivals,
             retrying: AtomicU32::new(0),
@@ -171,6 +180,33 @@ impl Keyspace {
     /// Ends waiting requests, and refuses later ones that would have to wait.
     pub fn stop_waiting(&self) {
         self.stopping.send_replace(true);
+    }
+
+    /// Whether [`Self::stop_waiting`] was called.
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Waits until the calls that [`Self::stop_waiting`] has ended have left the queues of their locks.
+    pub async fn finish_cleanups(&self) {
+        self.cleanups.close();
+        self.cleanups.wait().await;
+    }
+
+    /// Runs a task that outlives its call, until shortly after the node begins to stop.
+    pub(super) fn spawn_cleanup(self: &Arc<Self>, cleanup: impl Future<Output = ()> + Send + 'static) {
+        let keyspace = self.clone();
+        let too_late = async move {
+            keyspace.stopped().await;
+            sleep(CLEANUP_GRACE).await;
+        };
+        let task = async {
+            tokio::select! {
+                () = cleanup => {}
+                () = too_late => {}
+            }
+        };
+        self.cleanups.spawn_on(task, &self.runtime);
     }
 
     /// Waits until the node stops, and returns the error for requests that wait.
