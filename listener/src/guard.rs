@@ -89,7 +89,7 @@ pub(crate) fn is_public(path: &str) -> bool {
 
 /// Whether a path tells only whether the server is well. Orchestrators ask for it without any credentials.
 fn is_health_check(path: &str) -> bool {
-    matches!(path, "/livez" | "/readyz" | "/health")
+    matches!(path, "/livez" | "/readyz" | "/health") || path.starts_with("/livez/") || path.starts_with("/readyz/")
 }
 
 fn is_read(method: &Method) -> bool {

@@ -171,6 +171,24 @@ fn health_says_what_it_checked() {
 }
 
 #[test]
+fn health_checks_have_the_forms_of_etcd() {
+    let node = Node::start(&[]);
+    for (target, text) in [
+        ("/livez?exclude=NOSPACE&exclude=serializable_read", "ok\n"),
+        ("/livez/serializable_read?verbose", "[+]serializable_read ok\nok\n"),
+        ("/readyz/linearizable_read", "ok\n"),
+        (
+            "/readyz?verbose&exclude=disk&exclude=non_learner",
+            "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\nok\n",
+        ),
+    ] {
+        let answer = node.get(target);
+        assert!(answer.status == 200 && answer.body == text.as_bytes(), "{target}: {answer:?}");
+    }
+    assert_eq!(node.get("/livez/linearizable_read").status, 404);
+}
+
+#[test]
 fn metrics_count_what_was_asked() {
     let node = Node::start(&[]);
     node.put("/kv/secret-key", "12345");

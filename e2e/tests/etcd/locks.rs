@@ -144,7 +144,7 @@ async fn every_kind_of_client_can_give_up() {
     let gateway = json!({ "name": "X2xvY2tzL2pvYg==", "lease": 2 });
     let calls = [
         (cluster.http.post(url("/v3/lock/lock"), &gateway), 2),
-        (cluster.http.post(url("/v3/election/campaign"), &gateway), 2),
+        (cluster.http.post(url("/v3beta/election/campaign"), &gateway), 2),
         (cluster.http.post(url("/locks/job"), &json!({ "lease": "2", "wait": "1m" })), 2),
         (cluster.http.get(url("/kv/absent?wait=1m")), 1),
         (cluster.http.get(url("/watch?key=absent&wait=1m")), 1),

@@ -159,6 +159,8 @@ async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     assert_eq!(next::<HealthResponse>(&mut health).await.status, ServingStatus::NOT_SERVING);
     cluster.http.get(cluster.nodes[0].url("/health")).expect(503).await;
     cluster.http.get(cluster.nodes[0].url("/health?serializable=true")).ok().await;
+    cluster.http.get(cluster.nodes[0].url("/readyz/linearizable_read")).expect(503).await;
+    cluster.http.get(cluster.nodes[0].url("/readyz?exclude=linearizable_read")).ok().await;
     range(&patient, RangeRequest { serializable: true, ..prefix("k") }).await;
 
     cluster.nodes[1].start().await;

@@ -1,4 +1,11 @@
-//! `/livez` and `/readyz`.
+//! `/livez` and `/readyz`. They answer with JSON, unless the request uses one of etcd's forms:
+//!
+//! ```text
+//! /readyz?exclude=disk                   200 ok
+//! /readyz/non_learner?verbose            200 [+]non_learner ok
+//!                                            ok
+//! /readyz/linearizable_read              503 [-]linearizable_read failed: ...
+//! ```
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -7,42 +14,122 @@ use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_client::api::health::{Check, Health};
 
-use super::answer;
 use super::error::ApiError;
 use super::query::Query;
+use super::{Route, answer};
 use crate::api::AppState;
 use crate::api::admin::AdminError;
 
+/// Checks by name.
+type Checks = BTreeMap<String, Check>;
+
 /// `GET /livez`: this process answers. Orchestrators restart a process that fails this check, so it checks nothing that
 /// a restart would not repair.
-pub(super) fn live() -> HttpResponse {
-    let check = Check { ok: true, message: "the node answers requests".to_owned() };
-    of(&Health::of(BTreeMap::from([("http".to_owned(), check)])))
+pub(super) fn live(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let check = passed("the node answers requests");
+    match EtcdProbe::parse(request)? {
+        Some(probe) => probe.answer(vec![("serializable_read", Some(&check))]),
+        None => Ok(json(&Health::of(Checks::from([("http".to_owned(), check)])))),
+    }
 }
 
 /// `GET /readyz`: this node can serve clients now.
-pub(super) fn ready(app: &AppState) -> HttpResponse {
+pub(super) fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut checks = app.admin.health_checks();
-    let check = match app.stopping.load(Ordering::Relaxed) {
-        false => Check { ok: true, message: "the node accepts requests".to_owned() },
-        true => Check { ok: false, message: "the node is stopping; use another one".to_owned() },
+    let http = match app.stopping.load(Ordering::Relaxed) {
+        false => passed("the node accepts requests"),
+        true => failed("the node is stopping; use another one"),
     };
-    checks.insert("http".to_owned(), check);
-    of(&Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::of(checks) })
+    checks.insert("http".to_owned(), http.clone());
+    let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::of(checks) };
+    let local_reads = app.keyspace.has_data().map_or_else(failed, |()| http);
+    readiness(request, &health, &local_reads)
 }
 
 /// The answers of a node that has left its cluster for good.
 pub(super) fn has_left(request: &HttpRequest, why: &str) -> Result<HttpResponse, ApiError> {
-    match request.path() {
-        "/livez" => Query::parse(request.query_string())?.finish().map(|()| live()),
-        "/readyz" => {
-            let check = Check { ok: false, message: why.to_owned() };
-            Ok(of(&Health::of(BTreeMap::from([("cluster".to_owned(), check)]))))
+    match Route::of(request.path()) {
+        Some((Route::Live | Route::LiveCheck, _)) => live(request),
+        Some((Route::Ready | Route::ReadyCheck, _)) => {
+            let health = Health::of(Checks::from([("cluster".to_owned(), failed(why))]));
+            readiness(request, &health, &failed(why))
         }
         _ => Err(AdminError::NotReady(why.to_owned()).into()),
     }
 }
 
-fn of(health: &Health) -> HttpResponse {
-    answer::json(if health.ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, health)
+fn readiness(request: &HttpRequest, health: &Health, local_reads: &Check) -> Result<HttpResponse, ApiError> {
+    let Some(probe) = EtcdProbe::parse(request)? else { return Ok(json(health)) };
+    let failure = health.checks.iter().find(|(name, check)| !check.ok && *name != "disk");
+    probe.answer(vec![
+        // Muster has no alarm for damaged data, and its learners serve all calls.
+        ("data_corruption", None),
+        ("non_learner", None),
+        ("serializable_read", Some(local_reads)),
+        ("linearizable_read", failure.map(|(_, check)| check)),
+        ("disk", health.checks.get("disk")),
+    ])
+}
+
+/// A request in one of etcd's forms.
+struct EtcdProbe<'a> {
+    path: &'a str,
+    /// The check that the path names.
+    only: Option<&'a str>,
+    /// Unknown names have no effect, as in etcd.
+    excluded: Vec<&'a str>,
+    is_verbose: bool,
+}
+
+impl<'a> EtcdProbe<'a> {
+    /// `None`: the request names no check and has no query.
+    fn parse(request: &'a HttpRequest) -> Result<Option<Self>, ApiError> {
+        let path = request.path();
+        let only = path.splitn(3, '/').nth(2);
+        let mut probe = Self { path, only, excluded: Vec::new(), is_verbose: false };
+        for pair in request.query_string().split('&') {
+            match pair.split_once('=').unwrap_or((pair, "")) {
+                ("verbose", _) => probe.is_verbose = true,
+                ("exclude", name) => probe.excluded.push(name),
+                _ => Query::parse(pair)?.finish()?,
+            }
+        }
+        Ok((only.is_some() || !request.query_string().is_empty()).then_some(probe))
+    }
+
+    /// Answers from these checks. A name without a check passes.
+    fn answer(&self, mut checks: Vec<(&str, Option<&Check>)>) -> Result<HttpResponse, ApiError> {
+        checks.retain(|(name, _)| self.only.map_or(!self.excluded.contains(name), |only| only == *name));
+        if self.only.is_some() && checks.is_empty() {
+            return Err(ApiError::no_such_path(self.path));
+        }
+        let is_ok = checks.iter().all(|(_, check)| check.is_none_or(|check| check.ok));
+        let line = |(name, check): (&str, Option<&Check>)| match check {
+            Some(Check { ok: false, message }) => format!("[-]{name} failed: {message}\n"),
+            Some(_) | None => format!("[+]{name} ok\n"),
+        };
+        let lines: String = checks.into_iter().map(line).collect();
+        let text = match (is_ok, self.is_verbose) {
+            (true, false) => "ok\n".to_owned(),
+            (true, true) => lines + "ok\n",
+            (false, _) => lines,
+        };
+        Ok(HttpResponse::build(status(is_ok)).content_type("text/plain; charset=utf-8").body(text))
+    }
+}
+
+fn passed(message: &str) -> Check {
+    Check { ok: true, message: message.to_owned() }
+}
+
+fn failed(why: impl ToString) -> Check {
+    Check { ok: false, message: why.to_string() }
+}
+
+fn json(health: &Health) -> HttpResponse {
+    answer::json(status(health.ok), health)
+}
+
+fn status(is_ok: bool) -> StatusCode {
+    if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }

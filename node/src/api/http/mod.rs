@@ -81,7 +81,9 @@ enum Route {
     Version,
     Health,
     Live,
+    LiveCheck,
     Ready,
+    ReadyCheck,
     Metrics,
     OpenApi,
     Dashboard,
@@ -91,7 +93,7 @@ enum Route {
 const READS: &str = "GET, HEAD";
 
 /// Every call, with its path as in `openapi.json` and its methods as in `Allow`.
-const ROUTES: [(Route, &str, &str); 36] = [
+const ROUTES: [(Route, &str, &str); 38] = [
     (Route::Key, "/kv/{key}", "GET, HEAD, PUT, POST, DELETE"),
     (Route::Keys, "/kv", "GET, HEAD, DELETE"),
     (Route::History, "/history/{key}", READS),
@@ -124,7 +126,9 @@ const ROUTES: [(Route, &str, &str); 36] = [
     (Route::Version, "/version", READS),
     (Route::Health, "/health", READS),
     (Route::Live, "/livez", READS),
+    (Route::LiveCheck, "/livez/{check}", READS),
     (Route::Ready, "/readyz", READS),
+    (Route::ReadyCheck, "/readyz/{check}", READS),
     (Route::Metrics, "/metrics", READS),
     (Route::OpenApi, "/openapi.json", READS),
     (Route::Dashboard, "/", READS),
@@ -157,7 +161,8 @@ async fn handle_other(
     let methods = ROUTES[route as usize].2;
     if verb.only_reads()
         && methods == READS
-        && !matches!(route, Route::Ring | Route::RingKeys | Route::History | Route::Health)
+        && !matches!(route, Route::Ring | Route::RingKeys | Route::History)
+        && !route.is_probe()
     {
         Query::parse(request.query_string())?.finish()?;
     }
@@ -201,8 +206,8 @@ async fn handle_other(
         (Route::Gateway, Verb::Post) => Ok(gateway::post(app, request, payload, varying).await),
         (Route::Version, Verb::Get | Verb::Head) => Ok(gateway::version()),
         (Route::Health, Verb::Get | Verb::Head) => Ok(gateway::health(app, request)),
-        (Route::Live, Verb::Get | Verb::Head) => Ok(health::live()),
-        (Route::Ready, Verb::Get | Verb::Head) => Ok(health::ready(app)),
+        (Route::Live | Route::LiveCheck, Verb::Get | Verb::Head) => health::live(request),
+        (Route::Ready | Route::ReadyCheck, Verb::Get | Verb::Head) => health::ready(app, request),
         (Route::Metrics, Verb::Get | Verb::Head) => Ok(metrics::get(app).await),
         (Route::OpenApi, Verb::Get | Verb::Head) => Ok(openapi::get()),
         (Route::Dashboard, Verb::Get | Verb::Head) => Ok(dashboard::get()),
@@ -270,7 +275,7 @@ impl Route {
         if let Some(key) = path.strip_prefix("/d/") {
             return Some((Self::RingKey, key));
         }
-        if let Some(call) = path.strip_prefix("/v3/") {
+        if let Some(call) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) {
             return Some((Self::Gateway, call));
         }
         if let Some(key) = path.strip_prefix("/history/") {
@@ -297,6 +302,11 @@ impl Route {
         {
             return Some((Self::ConfigValue, name));
         }
+        match path.rsplit_once('/').filter(|(_, check)| !check.is_empty()) {
+            Some(("/livez", check)) => return Some((Self::LiveCheck, check)),
+            Some(("/readyz", check)) => return Some((Self::ReadyCheck, check)),
+            _ => {}
+        }
         // Templates with a variable part were handled above.
         let fixed = ROUTES.iter().find(|(_, template, _)| *template == path && !template.contains('{'));
         fixed.map(|(route, ..)| (*route, ""))
@@ -304,7 +314,11 @@ impl Route {
 
     /// Whether monitoring uses it. Such requests are admitted under any load.
     fn is_monitoring(self) -> bool {
-        matches!(self, Self::Live | Self::Ready | Self::Health | Self::Metrics)
+        self.is_probe() || self == Self::Metrics
+    }
+
+    fn is_probe(self) -> bool {
+        matches!(self, Self::Live | Self::LiveCheck | Self::Ready | Self::ReadyCheck | Self::Health)
     }
 
     /// The privilege that it requires. Handlers check keys separately.
@@ -312,7 +326,7 @@ impl Route {
         use Route::*;
         match self {
             // The gateway has the rules of etcd's API.
-            Gateway | Version | Health | Live | Ready | Metrics | OpenApi => Level::Anyone,
+            Gateway | Version | Health | Live | LiveCheck | Ready | ReadyCheck | Metrics | OpenApi => Level::Anyone,
             Users if !verb.only_reads() => Level::Root,
             Key | Keys | History | Watch | Txn | Leases | Lease | Renew | Lock | RingKeys | RingKey | Ring
             | Members | State | Leader | Status | Activity | Config | Users | Login | Dashboard => Level::User,
