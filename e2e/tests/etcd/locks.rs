@@ -6,7 +6,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
 use muster_e2e::{Cluster, eventually};
 use muster_etcd::messages::*;
-use muster_etcd::{Client, Code, Method, Stream};
+use muster_etcd::{Client, Code, Method, Status, Stream};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -116,9 +116,10 @@ async fn waiters_leave_without_a_leader_and_when_their_node_stops() {
     cluster.settled().await;
     until_queue(&client, &[1]).await;
 
-    let _waiter = ask(&client, 2).await;
+    let mut waiter = ask(&client, 2).await;
     until_queue(&client, &[1, 2]).await;
     assert!(cluster.nodes[0].stop().await.success());
+    assert_eq!(waiter.next::<LockResponse>().await, Err(Status::STOPPED));
     until_queue(&with_leases(&cluster, 1, &[]).await, &[1]).await;
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Call, Reply, VERSION, short};
 use crate::api::gate::Level;
-use crate::kv::{Freshness, Keys};
+use crate::kv::{Freshness, Keys, ReadError};
 use crate::storage::state::Reader;
 
 /// The answer to `MemberAdd` and `MemberUpdate`.
@@ -141,7 +141,12 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
 
 /// `Snapshot`: a backup, which `muster restore` reads.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let (revision, pieces) = call.caller.audit("make a backup", call.app.admin.backup(call.timeout)).await?;
+    let backup = call.caller.audit("make a backup", call.app.admin.backup(call.timeout)).await;
+    let (revision, pieces) = backup.map_err(|error| match error {
+        // A person reads this text. It may name the limit of backups, which etcd lacks.
+        ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
+        error => error.into(),
+    })?;
     let header = call.header(revision);
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };

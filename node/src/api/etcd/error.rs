@@ -5,12 +5,19 @@ use muster_etcd::{Code, Status};
 use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
 use crate::api::gate::Denial;
+use crate::kv::service::STOPPING;
 use crate::kv::txn::TxnError;
 use crate::kv::users::UserError;
 use crate::kv::{ReadError, Rejection, WriteError};
 
 pub(in crate::api) fn unknown_method(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))
+}
+
+/// The error of a node that cannot answer now. Clients compare the whole text, so only the log has the reason.
+fn unavailable(why: &str) -> Status {
+    log::debug!("a call of etcd's API has failed: {why}");
+    if why == STOPPING { Status::STOPPED } else { Status::TIMEOUT }
 }
 
 impl From<Overloaded> for Status {
@@ -82,7 +89,7 @@ impl From<ReadError> for Status {
             ReadError::Overloaded => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,
             ReadError::TooStale(_) => Self::TIMEOUT,
-            ReadError::NotReady(why) => Self::new(Code::Unavailable, why),
+            ReadError::NotReady(why) => unavailable(&why),
             ReadError::Storage(cause) => {
                 log::error!("{cause}");
                 Self::new(Code::Unavailable, "this node failed, and its log says why; another node may answer")
@@ -97,10 +104,12 @@ impl From<WriteError> for Status {
             WriteError::Rejected(rejection) => rejection.into(),
             WriteError::Read(error) | WriteError::NoResults(_, error @ ReadError::Storage(_)) => error.into(),
             WriteError::NoLeader(_) => Self::NO_LEADER,
-            WriteError::Unknown => Self::TIMEOUT,
+            WriteError::Unknown | WriteError::NoResults(_, ReadError::TooStale(_) | ReadError::NotReady(_)) => {
+                Self::TIMEOUT
+            }
             WriteError::Overloaded => Self::OVERLOADED,
             WriteError::DiskFull(_) => Self::NO_SPACE,
-            WriteError::NotReady(_) => Self::new(Code::Unavailable, error.to_string()),
+            WriteError::NotReady(why) => unavailable(&why),
             WriteError::NoResults(..)
             | WriteError::ConditionFailed { .. }
             | WriteError::IdempotencyMismatch
@@ -115,7 +124,7 @@ impl From<AdminError> for Status {
             AdminError::NotFound(_) => Self::NO_MEMBER,
             AdminError::Invalid(why) | AdminError::Conflict(why) => Self::new(Code::FailedPrecondition, why),
             AdminError::NoLeader(_) => Self::NO_LEADER,
-            AdminError::Timeout(why) | AdminError::NotReady(why) => Self::new(Code::Unavailable, why),
+            AdminError::Timeout(why) | AdminError::NotReady(why) => unavailable(&why),
             AdminError::Write(error) => error.into(),
         }
     }
