@@ -229,6 +229,17 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
     assert_eq!(well.await, Some(()), "the node is ready again");
 }
 
+/// The ring's files open during this request. That takes longer than the age of its first attempt.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_is_repeated_while_the_ring_opens_succeeds() {
+    let Some((disk, cluster)) = alone().await else { return };
+    // The node must be older than the first attempt.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    disk.trouble(|trouble| trouble.slow = Duration::from_millis(20));
+    let write = cluster.http.put(cluster.nodes[0].url("/d/colour"), "red").header("idempotency-key", "first");
+    write.query("sent_before", "100ms").query("timeout", "10s").within(SOON).ok().await;
+}
+
 /// A vote needs two syncs, which take longer here than a normal campaign. (A disk that needed a second per sync would
 /// count as stalled.)
 #[tokio::test(flavor = "multi_thread")]

@@ -40,7 +40,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
             }
             continue;
         };
-        // This task opens the files, because a request could time out before they are open.
+        // The files should be open before the first request needs them.
         if now.slots.iter().any(|slot| slot.is_held_by(me))
             && let Err(error) = ring.store().await
         {

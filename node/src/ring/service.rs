@@ -1,8 +1,8 @@
 //! The ring keyspace of this node: its parts, its members and its records.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,7 +56,10 @@ pub(crate) struct Ring {
     storage: Arc<Storage>,
     /// Opened when it is first used.
     store: RwLock<Option<Arc<RingStore>>>,
-    opening: AsyncMutex<()>,
+    /// Locked while the store is opened. It has the time since which no earlier store can have voted for a write.
+    opening: Arc<AsyncMutex<Instant>>,
+    /// For the task that opens the store.
+    this: Weak<Self>,
     /// Set when the files of the records cannot be opened, or a write to them has failed.
     failure: Arc<SetOnce<Failure>>,
     members: watch::Receiver<Arc<Roster>>,
@@ -94,7 +97,7 @@ impl Ring {
         members: watch::Receiver<Arc<Roster>>,
     ) -> RunningRing {
         let (used, layout) = watch::channel(Arc::default());
-        let ring = Arc::new(Self {
+        let ring = Arc::new_cyclic(|this| Self {
             me: view.me(),
             view,
             keyspace,
@@ -107,7 +110,8 @@ impl Ring {
             runtime: Handle::current(),
             storage,
             store: RwLock::default(),
-            opening: AsyncMutex::default(),
+            opening: Arc::new(AsyncMutex::new(Instant::now())),
+            this: this.clone(),
             failure: Arc::default(),
             members,
             clock: AtomicU64::new(0),
@@ -250,11 +254,19 @@ impl Ring {
         self.store.read().clone().filter(|store| store.number == me)
     }
 
+    /// Opens the store in a task. Otherwise a request that times out would close the files again, and the next one would
+    /// start over.
     async fn open(&self) -> Result<Arc<RingStore>, StateError> {
-        let _opening = self.opening.lock().await;
+        let mut closed_since = self.opening.clone().lock_owned().await;
         if let Some(store) = self.opened() {
             return Ok(store);
         }
+        let ring = self.this.upgrade().ok_or_else(|| StateError("the node is stopping".to_owned()))?;
+        let opening = self.runtime.spawn(async move { ring.replace_store(&mut closed_since).await });
+        opening.await.map_err(|error| StateError(error.to_string()))?
+    }
+
+    async fn replace_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
         // With an older layout, a later member would seem to be forgotten.
         let layout = self.layout();
         let me =
@@ -262,14 +274,19 @@ impl Ring {
         let mut previous = self.store.write().take();
         while let Some(store) = previous.take() {
             match Arc::try_unwrap(store) {
-                Ok(store) => store.close().await,
+                Ok(store) => {
+                    store.close().await;
+                    *closed_since = Instant::now();
+                }
                 Err(used) => {
                     previous = Some(used);
                     sleep(LOOK).await;
                 }
             }
         }
-        let store = async { self.storage.open_ring(self.member(&layout, me)?, self.failure.clone()).await }.await;
+        let store =
+            async { self.storage.open_ring(self.member(&layout, me)?, *closed_since, self.failure.clone()).await }
+                .await;
         if let Err(error) = &store
             && !self.storage.log().measure_disk().is_full()
         {

@@ -270,13 +270,14 @@ impl Storage {
     pub(crate) async fn open_ring(
         &self,
         member: RingMember,
+        closed_since: tokio::time::Instant,
         failure: Arc<SetOnce<Failure>>,
     ) -> Result<RingStore, StateError> {
         let (dir, options, runtime) = (self.dir.join(RING), self.options.clone(), Handle::current());
         let in_use = self.ring.clone().lock_owned().await;
         let open = move || {
             let _context = runtime.enter();
-            RingStore::open(&dir, member, &options, in_use, failure)
+            RingStore::open(&dir, member, closed_since, &options, in_use, failure)
         };
         let opened = spawn_blocking(open).await.map_err(|error| StateError(error.to_string()))?;
         opened.map_err(|error| StateError(error.to_string()))

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::world::spawn_blocking;
@@ -121,7 +120,7 @@ impl Shared {
             for LogEntry { position, payload } in entries {
                 let (key, record): (Bytes, Record) =
                     postcard::from_bytes(&payload).map_err(|_| damaged("an entry cannot be read"))?;
-                waiting.recent.note(&record, Duration::ZERO);
+                waiting.recent.note(&record, self.recalls_since.elapsed());
                 if position.index >= after(applied) {
                     records.push(Merged::encode(position.index, RingKey(key), &record, !record.is_present())?);
                 }

@@ -69,7 +69,8 @@ struct Shared {
     log: Log,
     generation: Generation,
     cache: Cache,
-    opened: Instant,
+    /// The zero of the clock of [`Recent`].
+    recalls_since: Instant,
     waiting: Mutex<Waiting>,
     /// Older deletes are dropped.
     horizon: AtomicU64,
@@ -142,11 +143,14 @@ impl RingStore {
     /// Opens the records in `dir` for a member, or creates the folder. `in_use` stays locked until they are closed. A
     /// failed write sets `failure`. Must be called within a tokio runtime. Blocks.
     ///
+    /// The node has seen no write after `closed_since`. So it may vote for a repeated write that was first sent later.
+    ///
     /// # Errors
     /// When the files cannot be used.
     pub fn open(
         dir: &Path,
         member: RingMember,
+        closed_since: Instant,
         options: &StorageOptions,
         in_use: OwnedMutexGuard<()>,
         failure: Arc<SetOnce<Failure>>,
@@ -162,7 +166,7 @@ impl RingStore {
             log,
             generation,
             cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes)),
-            opened: Instant::now(),
+            recalls_since: closed_since,
             waiting: Mutex::new(Waiting {
                 next: 0,
                 batch: Batch::default(),
@@ -232,7 +236,7 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub fn recall(&self, key: &RingKey, attempt: Attempt, votes: bool) -> Result<(Record, Recall), StateError> {
-        let (mut waiting, now) = (self.shared.waiting.lock(), self.shared.opened.elapsed());
+        let (mut waiting, now) = (self.shared.waiting.lock(), self.shared.recalls_since.elapsed());
         let record = self.shared.latest(&waiting, key)?;
         Ok((record, if votes { waiting.recent.vote(attempt, now) } else { waiting.recent.recall(attempt, now) }))
     }
@@ -254,7 +258,7 @@ impl RingStore {
     pub fn offer(&self, key: RingKey, record: &Record, attempt: Attempt) -> Result<Offer, StateError> {
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;
-        let recall = waiting.recent.recall(attempt, self.shared.opened.elapsed());
+        let recall = waiting.recent.recall(attempt, self.shared.recalls_since.elapsed());
         if recall != Recall::New || !record.vector().covers_all(own.vector()) {
             return Ok(Offer::Refused(own, recall));
         }
@@ -287,7 +291,7 @@ impl RingStore {
             waiting.replace(&key, before, after);
             waiting.records.insert(key, (index, own));
         }
-        waiting.recent.note(record, self.shared.opened.elapsed());
+        waiting.recent.note(record, self.shared.recalls_since.elapsed());
         Ok(if is_waiting { self.after_batch(waiting) } else { Merging(None) })
     }
 
@@ -308,7 +312,7 @@ impl RingStore {
     /// When the disk fails.
     pub async fn forget_deletes(&self, horizon: u64) -> Result<(), StateError> {
         self.shared.horizon.store(horizon, Ordering::Relaxed);
-        self.shared.waiting.lock().recent.expire(self.shared.opened.elapsed());
+        self.shared.waiting.lock().recent.expire(self.shared.recalls_since.elapsed());
         let end = tombstone(horizon, &[]);
         loop {
             let old = self.shared.generation.engine()?.snapshot();
