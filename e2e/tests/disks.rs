@@ -240,6 +240,21 @@ async fn a_write_that_is_repeated_while_the_ring_opens_succeeds() {
     write.query("sent_before", "100ms").query("timeout", "10s").within(SOON).ok().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_to_the_ring_end_while_the_disk_hangs() {
+    let Some((disk, cluster)) = alone().await else { return };
+    let url = |path: &str| cluster.nodes[0].url(path);
+    // These values are too long for the cache, and the later ones push the first one into a table.
+    for number in 0..12 {
+        cluster.http.put(url(&format!("/d/{number}")), vec![b'x'; 1 << 20]).query("timeout", "20s").ok().await;
+    }
+    disk.trouble(|trouble| trouble.stalled = true);
+    let read = cluster.http.get(url("/d/0")).query("timeout", "300ms").within(SOON).send().await;
+    disk.trouble(|trouble| trouble.stalled = false);
+    assert_eq!(read.expect("the worker is not blocked").status, 503);
+    cluster.http.get(url("/d/0")).ok().await;
+}
+
 /// A vote needs two syncs, which take longer here than a normal campaign. (A disk that needed a second per sync would
 /// count as stalled.)
 #[tokio::test(flavor = "multi_thread")]

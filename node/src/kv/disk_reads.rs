@@ -17,30 +17,47 @@ const THREADS: usize = 8;
 /// A read may take one second, even if its request has less time left.
 const SHORTEST: Duration = Duration::from_secs(1);
 
-/// The result of [`State::get`].
-type Found = Result<(Option<Versioned>, u64), ReadError>;
+/// The files of a keyspace.
+pub(crate) trait OnDisk: Send + Sync + 'static {
+    /// The result for one key.
+    type Found: std::fmt::Debug + Send;
 
-/// The reads of one state.
+    /// Reads a key. Blocks.
+    fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError>;
+}
+
+impl OnDisk for State {
+    type Found = (Option<Versioned>, u64);
+
+    fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError> {
+        self.get(key)
+    }
+}
+
+/// A key, and the channel for its result.
+type Wanted<T> = (Vec<u8>, oneshot::Sender<Result<T, ReadError>>);
+
+/// The reads of one keyspace.
 #[derive(Debug)]
-pub(super) struct DiskReads {
-    state: Arc<State>,
+pub(crate) struct DiskReads<S: OnDisk = State> {
+    state: Arc<S>,
     scans: Arc<Semaphore>,
     batches: Arc<Semaphore>,
     /// The next batch of [`Self::get`].
-    keys: Mutex<Vec<(Vec<u8>, oneshot::Sender<Found>)>>,
+    keys: Mutex<Vec<Wanted<S::Found>>>,
 }
 
-impl DiskReads {
-    pub(super) fn new(state: Arc<State>) -> Arc<Self> {
+impl<S: OnDisk> DiskReads<S> {
+    pub(crate) fn new(state: Arc<S>) -> Arc<Self> {
         let threads = || Arc::new(Semaphore::new(THREADS));
         Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
     }
 
     /// Runs a read on a thread.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,
-        read: impl FnOnce(&State) -> Result<T, ReadError> + Send + 'static,
+        read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let read = async {
             let (state, permit) = (self.state.clone(), self.scans.clone().acquire_owned().await);
@@ -51,7 +68,7 @@ impl DiskReads {
     }
 
     /// Reads a key. Keys that are asked for together share a thread, because waking it costs more than a read.
-    pub(super) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Found {
+    pub(crate) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<S::Found, ReadError> {
         let (answer, answered) = oneshot::channel();
         let is_first = {
             let mut keys = self.keys.lock();
@@ -75,7 +92,7 @@ impl DiskReads {
         };
         world::spawn_blocking(move || {
             let wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
-            wanted.for_each(|(key, answer)| drop(answer.send(self.state.get(&key))));
+            wanted.for_each(|(key, answer)| drop(answer.send(self.state.read_key(&key))));
             drop(permit);
         });
     }

@@ -4,7 +4,7 @@
 
 mod arrivals;
 pub mod command;
-mod disk_reads;
+pub(crate) mod disk_reads;
 pub mod error;
 pub mod event;
 pub mod keys;

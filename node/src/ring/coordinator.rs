@@ -66,6 +66,8 @@ impl Ring {
         let late = |why: &str| RingError::TooFew(format!("{why} took too long"));
         let store = timeout_at(deadline, self.store()).await.map_err(|_| late("opening the files of the ring"))?;
         let (store, key) = (store.map_err(|error| RingError::Storage(error.0))?, self.ring_key(&key));
+        let loaded = timeout_at(deadline, store.load(&key)).await.map_err(|_| late("reading the key from the disk"))?;
+        loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.view.name(self.me))))?;
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
         let _writing = match &change {
             Some(_) => Some(

@@ -59,9 +59,9 @@ impl Ring {
     }
 
     /// The age of the oldest delete that this node keeps.
-    pub(crate) fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
+    pub(crate) async fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
         let Some(store) = self.opened() else { return Ok(None) };
-        let oldest = store.oldest_tombstone().map_err(|error| RingError::Storage(error.0))?;
+        let oldest = store.oldest_tombstone().await.map_err(|error| RingError::NotReady(error.0))?;
         Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(milliseconds(timestamp)))))
     }
 

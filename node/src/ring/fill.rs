@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
 use muster_ring::quorum::majority;
 use muster_ring::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
@@ -126,12 +126,14 @@ async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch
             return Ok(false);
         };
         ring.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
+        let keys: Vec<_> = records.iter().map(|(key, _)| ring.ring_key(key)).collect();
+        try_join_all(keys.iter().map(|key| store.load(key))).await?;
         let merge = || {
             // The move may have been called off meanwhile. A full disk must leave room for requests.
             if !ring.layout().is_in_epoch(layout.hashes(slot).0, epoch) || !records.is_empty() && ring.is_full() {
                 return Ok(None);
             }
-            let merges = records.iter().map(|(key, record)| store.merge(ring.ring_key(key), record));
+            let merges = keys.into_iter().zip(&records).map(|(key, (_, record))| store.merge(key, record));
             merges.collect::<Result<Vec<_>, _>>().map(Some)
         };
         let Some(mut merges) = ring.throttle.run(merge).await? else { return Ok(false) };

@@ -80,8 +80,9 @@ impl Ring {
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(version).await?;
         let slots = slots.iter().copied().collect::<BTreeSet<_>>();
-        let owns = |hash| slots.contains(&HashRange::of(hash, slot_count).number);
-        let (keys, more) = self.store().await?.keys(&prefix, after.as_deref(), limit, owns)?;
+        let wanted = slots.clone();
+        let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
+        let (keys, more) = self.store().await?.keys(&prefix, after.as_deref(), limit, owns).await?;
         // The node may have removed records meanwhile. After a split, the numbers name other slots.
         let now = self.layout();
         let me = now.number(self.me).filter(|_| now.slots.len() == slot_count);

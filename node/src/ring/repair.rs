@@ -169,6 +169,7 @@ impl Comparison<'_> {
             return Ok((false, false));
         };
         self.ring.throttle.spend(cost(&name, &theirs)).await;
+        self.store.load(key).await?;
         let before = self.store.latest(key)?;
         let merging = {
             let layout = self.ring.layout.borrow();
@@ -226,7 +227,11 @@ impl Ring {
 
     /// Sends this node's record of a key to an owner, at the rate of background work. Returns whether the owner has it now.
     pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
-        let (layout, Some(store)) = (self.layout(), self.opened()) else { return false };
+        let Some(store) = self.opened() else { return false };
+        if store.load(key).await.is_err() {
+            return false;
+        }
+        let layout = self.layout();
         // Others may have deleted what a forgotten member still has.
         let is_member = layout.members.get(&store.number).is_some_and(Member::may_have_data);
         let (true, Some(member), Ok(record)) = (is_member, layout.members.get(&owner), store.latest(key)) else {

@@ -70,6 +70,7 @@ impl Ring {
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
         let (store, key) = (self.store().await?, self.ring_key(key));
+        store.load(&key).await?;
         Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
             RingAnswer::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
                 RingAnswer::Same
@@ -112,6 +113,7 @@ impl Ring {
             return Err(StateError("its disk is full".to_owned()));
         }
         let (store, key) = (self.store().await?, self.ring_key(key));
+        store.load(&key).await?;
         let offer = {
             let layout = self.layout.borrow();
             if !layout.is_in_epoch(key.hash(), epoch) {
@@ -167,7 +169,7 @@ impl Ring {
             return Ok(report);
         }
         let store = self.store().await?;
-        report.oldest_tombstone = store.oldest_tombstone()?;
+        report.oldest_tombstone = store.oldest_tombstone().await?;
         if !is_in && !owns && store.is_empty()? {
             report.settled = NO_DATA;
             return Ok(report);

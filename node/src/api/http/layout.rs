@@ -34,7 +34,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
             Ok(answer::ok(&owners(app, &key).await?))
         }
         (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
-        (None, None) => Ok(answer::ok(&overview(app)?)),
+        (None, None) => Ok(answer::ok(&overview(app).await?)),
         (None, Some("repair")) => Ok(answer::ok(&with_repair(app).await?)),
         (None, Some("slots")) => Ok(answer::ok(&slot_table(&app.ring.layout()))),
         (None, Some(other)) => Err(bad("show", other, "write repair or slots, or leave it out")),
@@ -52,7 +52,7 @@ pub(super) async fn forget(
     let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
     let forgotten = app.admin.forget(&app.ring, id, force, timeout);
     caller(request).audit(format!("forget the ring's data of {id}"), forgotten).await?;
-    Ok(answer::ok(&overview(app)?))
+    Ok(answer::ok(&overview(app).await?))
 }
 
 async fn owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
@@ -90,13 +90,13 @@ fn slot_table(layout: &Layout) -> SlotTable {
 
 /// Only on request, because it takes a call to every live node.
 async fn with_repair(app: &AppState) -> Result<Ring, RingError> {
-    let mut ring = overview(app)?;
+    let mut ring = overview(app).await?;
     let live = ring.nodes.iter_mut().filter(|node| node.alive);
     join_all(live.map(|node| async move { node.repair = app.ring.repair_of(node.id).await })).await;
     Ok(ring)
 }
 
-fn overview(app: &AppState) -> Result<Ring, RingError> {
+async fn overview(app: &AppState) -> Result<Ring, RingError> {
     let layout = app.ring.layout();
     if layout.version == 0 {
         return Ok(Ring::default());
@@ -137,8 +137,11 @@ fn overview(app: &AppState) -> Result<Ring, RingError> {
         nodes: nodes.collect(),
     };
     ring.nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    ring.kept_deletes =
-        app.ring.oldest_delete()?.map(|age| KeptDeletes { oldest_ms: whole(age), reason: why_kept(&layout, &ring) });
+    ring.kept_deletes = app
+        .ring
+        .oldest_delete()
+        .await?
+        .map(|age| KeptDeletes { oldest_ms: whole(age), reason: why_kept(&layout, &ring) });
     Ok(ring)
 }
 
@@ -164,9 +167,9 @@ fn why_kept(layout: &Layout, ring: &Ring) -> String {
 }
 
 /// Adds the ring to `/metrics`, if there is one.
-pub(super) fn collect(app: &AppState, into: &mut Text) {
+pub(super) async fn collect(app: &AppState, into: &mut Text) {
     app.ring.collect(into);
-    let Ok(ring) = overview(app) else { return };
+    let Ok(ring) = overview(app).await else { return };
     let own = ring.nodes.iter().find(|node| node.id == app.admin.view.me());
     let owned = own.map_or(0, |node| node.slots);
     into.gauge("muster_ring_owned_slots", "Slots of the ring that this node owns.", owned);

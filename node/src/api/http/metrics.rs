@@ -101,6 +101,6 @@ pub(super) async fn get(app: &AppState) -> HttpResponse {
     text.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
     process(&mut text);
     app.admin.collect(&mut text).await;
-    layout::collect(app, &mut text);
+    layout::collect(app, &mut text).await;
     HttpResponse::Ok().insert_header((header::CONTENT_TYPE, TEXT)).body(text.into_string())
 }

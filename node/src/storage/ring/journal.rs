@@ -11,7 +11,7 @@ use muster_ring::Record;
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{listed, tombstone};
-use super::{Failure, RingKey, Shared, closed};
+use super::{Failure, RingKey, Shared, closed, failed};
 use crate::storage::log::Record as LogEntry;
 use crate::storage::state::{APPLIED, Applied, Engine, StateError, applied};
 use crate::storage::{Position, in_place};
@@ -162,8 +162,4 @@ impl Shared {
             shared.is_shortening.store(false, Ordering::Relaxed);
         });
     }
-}
-
-fn failed(error: impl ToString) -> StateError {
-    StateError(error.to_string())
 }

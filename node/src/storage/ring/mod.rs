@@ -28,6 +28,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use muster_cluster::world::spawn_blocking;
 use muster_ring::layout::LEAST_RANGES;
 use muster_ring::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
@@ -39,6 +40,7 @@ use tokio::time::Instant;
 
 use self::journal::{Batch, Merged};
 pub use self::member::RingMember;
+use self::ranges::RangeSum;
 pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
 use self::rows::{KEY, TOMBSTONE, listed, tombstone};
@@ -46,11 +48,15 @@ use self::scanner::Scanner;
 use super::log::{Log, LogOptions};
 use super::state::{Cache, Engine, Generation, StateError};
 use super::{OpenError, StorageOptions};
+use crate::kv::ReadError;
+use crate::kv::disk_reads::{DiskReads, OnDisk};
 
 /// Tombstones that are removed together.
 const TOGETHER: usize = 1024;
 /// 64 MiB: if more than this waits for the disk, further merges are refused.
 const MOST_WAITING: usize = 64 << 20;
+/// A read of the tables fails after 2 s, so that `/metrics` and lists answer while the disk hangs.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The records. Share it in an [`Arc`].
 pub struct RingStore {
@@ -62,6 +68,7 @@ pub struct RingStore {
     wake: mpsc::Sender<()>,
     writing: JoinHandle<()>,
     scanner: Scanner,
+    reads: Arc<DiskReads<Shared>>,
 }
 
 struct Shared {
@@ -102,17 +109,18 @@ struct Waiting {
     batch: Batch,
     /// By key, the last record and its index.
     records: HashMap<RingKey, (u64, Record)>,
-    /// For each [`HashRange`], the XOR of the digests of its records, and their number. `None`: it was not needed yet.
-    digests: Vec<Option<(u64, u64)>>,
+    /// One for each [`HashRange`].
+    digests: Vec<RangeSum>,
+    /// How often the digests were discarded.
+    discards: u64,
     recent: Recent,
 }
 
 impl Waiting {
     fn replace(&mut self, key: &RingKey, before: u64, after: u64) {
         let range = HashRange::of(key.hash(), self.digests.len());
-        if let Some(Some((digest, records))) = self.digests.get_mut(range.number) {
-            *digest ^= before ^ after;
-            *records = (*records + u64::from(after != 0)).saturating_sub(u64::from(before != 0));
+        if let Some(sum) = self.digests.get_mut(range.number) {
+            sum.replace(before, after);
         }
     }
 }
@@ -171,7 +179,8 @@ impl RingStore {
                 next: 0,
                 batch: Batch::default(),
                 records: HashMap::new(),
-                digests: vec![is_new.then_some((0, 0)); LEAST_RANGES],
+                digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; LEAST_RANGES],
+                discards: 0,
                 recent: Recent::new(Duration::ZERO),
             }),
             horizon: AtomicU64::new(0),
@@ -185,7 +194,8 @@ impl RingStore {
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
         let writing = tokio::spawn(journal::run(shared.clone(), woken));
-        Ok(Self { shared, number: member.number, member: Mutex::new(member), wake, writing, scanner })
+        let reads = DiskReads::new(shared.clone());
+        Ok(Self { reads, shared, number: member.number, member: Mutex::new(member), wake, writing, scanner })
     }
 
     /// Closes the files, once everything that was merged is applied.
@@ -213,6 +223,27 @@ impl RingStore {
             *member = changed;
         }
         Ok(())
+    }
+
+    /// Has a thread read the record of a key into the caches. Call this before the methods that read or merge the key.
+    /// Otherwise they wait for the disk on the caller's thread, and under a lock that all requests need.
+    ///
+    /// # Errors
+    /// When the disk fails or hangs.
+    pub async fn load(&self, key: &RingKey) -> Result<(), StateError> {
+        if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_tables(&key.0) {
+            return Ok(());
+        }
+        // The box keeps the future of each request small.
+        Box::pin(self.reads.get(&key.0, Instant::now() + READ_TIMEOUT)).await.map_err(failed)
+    }
+
+    /// Reads the tables on a thread.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Shared) -> Result<T, StateError> + Send + 'static,
+    ) -> Result<T, StateError> {
+        self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(failed)
     }
 
     /// The record of a key, as far as it is on the disk. That of an unknown key is the default.
@@ -321,8 +352,11 @@ impl RingStore {
             if old.is_empty() {
                 return Ok(());
             }
-            for row in &old {
-                self.merge(RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())), &Record::default())?;
+            let keys = old.iter().map(|row| RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())));
+            let keys: Vec<RingKey> = keys.collect();
+            try_join_all(keys.iter().map(|key| self.load(key))).await?;
+            for key in keys {
+                self.merge(key, &Record::default())?;
             }
             self.settle().await?;
             let engine = self.shared.generation.engine()?;
@@ -334,8 +368,9 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn oldest_tombstone(&self) -> Result<Option<u64>, StateError> {
-        let first = self.shared.generation.engine()?.snapshot().prefix(&[TOMBSTONE]).next().transpose()?;
+    pub async fn oldest_tombstone(&self) -> Result<Option<u64>, StateError> {
+        let first =
+            self.read(|shared| shared.generation.engine()?.snapshot().prefix(&[TOMBSTONE]).next().transpose()).await?;
         Ok(first.and_then(|(row, _)| row.get(1..)?.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))))
     }
 
@@ -367,8 +402,10 @@ impl RingStore {
     /// When the disk fails.
     pub fn remove(&self, range: HashRange, digest: u64, mut records: Versions) -> Result<(), StateError> {
         let engine = self.shared.generation.engine()?;
+        // Reads the range if its digest is not known yet.
+        self.digest(range)?;
         let mut waiting = self.shared.waiting.lock();
-        if self.shared.digest(&mut waiting, range)? != digest {
+        if waiting.sum(range).known_digest() != Some(digest) {
             return Ok(());
         }
         records.retain(|key, _| !waiting.records.contains_key(key));
@@ -397,9 +434,24 @@ impl RingStore {
     }
 }
 
+impl OnDisk for Shared {
+    type Found = ();
+
+    fn read_key(&self, key: &[u8]) -> Result<(), ReadError> {
+        self.row(key)?;
+        Ok(())
+    }
+}
+
 impl Shared {
+    /// The row of a key. The cache has an empty row for an absent key, so that a loaded key needs no second search.
+    fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+        let read = || self.generation.engine()?.get(key).map(|row| Some(row.unwrap_or_default()));
+        Ok(self.cache.get_or_read(key, read)?.filter(|row| !row.is_empty()))
+    }
+
     fn get(&self, key: &RingKey) -> Result<Record, StateError> {
-        let row = self.cache.get_or_read(&key.0, || self.generation.engine()?.get(&key.0))?;
+        let row = self.row(&key.0)?;
         row.map_or_else(|| Ok(Record::default()), |row| Ok(self.parse::<Record<&[u8]>>(&row)?.share(&row)))
     }
 
@@ -411,6 +463,10 @@ impl Shared {
         let unreadable = |_| StateError(format!("{}: a record cannot be read", self.generation.dir.display()));
         postcard::from_bytes(value).map_err(unreadable)
     }
+}
+
+fn failed(error: impl ToString) -> StateError {
+    StateError(error.to_string())
 }
 
 fn closed() -> StateError {

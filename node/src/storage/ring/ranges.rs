@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use muster_ring::{HashRange, Record};
+use parking_lot::MutexGuard;
 
 use super::rows::{LISTED, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, Shared, Waiting};
@@ -16,6 +17,47 @@ pub type Versions = BTreeMap<RingKey, u64>;
 /// The digest of a range with these records.
 pub fn range_digest(versions: &Versions) -> u64 {
     versions.values().fold(0, |all, digest| all ^ digest)
+}
+
+/// The XOR of the digests of the records in a range, and their number.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct RangeSum {
+    pub(super) digest: u64,
+    pub(super) records: i64,
+    /// False until the range was read. The fields then have only the changes since the start.
+    pub(super) is_complete: bool,
+}
+
+impl RangeSum {
+    /// Replaces the digest of one record; 0: no record.
+    pub(super) fn replace(&mut self, before: u64, after: u64) {
+        self.digest ^= before ^ after;
+        self.records += i64::from(after != 0) - i64::from(before != 0);
+    }
+
+    pub(super) fn known_digest(&self) -> Option<u64> {
+        self.is_complete.then_some(self.digest)
+    }
+
+    /// Adds the records that the range had when its sum was `earlier`. Later changes stay.
+    fn complete(&mut self, earlier: Self, versions: &Versions) {
+        if !std::mem::replace(&mut self.is_complete, true) {
+            self.digest ^= earlier.digest;
+            self.records -= earlier.records;
+            versions.values().for_each(|digest| self.replace(0, *digest));
+        }
+    }
+}
+
+impl Waiting {
+    /// The sum of a range. Another number of ranges discards all sums.
+    pub(super) fn sum(&mut self, range: HashRange) -> RangeSum {
+        if self.digests.len() != range.count {
+            self.digests = vec![RangeSum::default(); range.count];
+            self.discards += 1;
+        }
+        self.digests.get(range.number).copied().unwrap_or_default()
+    }
 }
 
 /// A range as it was at one moment.
@@ -61,33 +103,36 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn keys(
+    pub async fn keys(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
-        owns: impl Fn(u64) -> bool,
+        owns: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<(Vec<Bytes>, bool), StateError> {
-        let mut keys = Vec::new();
         let first = listed(prefix);
         let start = match after.filter(|after| *after >= prefix).map(listed) {
             Some(after) => Bound::Excluded(after),
             None => Bound::Included(first.clone()),
         };
-        let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
-        for row in self.shared.generation.engine()?.snapshot().range(rows) {
-            let (row, hash) = row?;
-            if !row.starts_with(&first) {
-                break;
-            }
-            if hash.first_chunk().is_some_and(|hash| owns(u64::from_be_bytes(*hash))) {
-                if keys.len() == limit {
-                    return Ok((keys, true));
+        let scan = move |shared: &Shared| {
+            let mut keys = Vec::new();
+            let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
+            for row in shared.generation.engine()?.snapshot().range(rows) {
+                let (row, hash) = row?;
+                if !row.starts_with(&first) {
+                    break;
                 }
-                keys.push(Bytes::copy_from_slice(row.get(1..).unwrap_or_default()));
+                if hash.first_chunk().is_some_and(|hash| owns(u64::from_be_bytes(*hash))) {
+                    if keys.len() == limit {
+                        return Ok((keys, true));
+                    }
+                    keys.push(Bytes::copy_from_slice(row.get(1..).unwrap_or_default()));
+                }
             }
-        }
-        Ok((keys, false))
+            Ok((keys, false))
+        };
+        self.read(scan).await
     }
 
     /// The digest of the records in a range. Two nodes with the same records have the same digest.
@@ -95,12 +140,26 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub fn digest(&self, range: HashRange) -> Result<u64, StateError> {
-        self.shared.digest(&mut self.shared.waiting.lock(), range)
+        let mut waiting = self.shared.waiting.lock();
+        let earlier = waiting.sum(range);
+        if let Some(digest) = earlier.known_digest() {
+            return Ok(digest);
+        }
+        let discards = waiting.discards;
+        let frozen = self.shared.freeze(&waiting, range)?;
+        // Requests need the lock, and must not wait for the disk.
+        let versions = MutexGuard::unlocked(&mut waiting, || self.shared.versions(frozen))?;
+        if waiting.discards == discards
+            && let Some(sum) = waiting.digests.get_mut(range.number)
+        {
+            sum.complete(earlier, &versions);
+        }
+        Ok(range_digest(&versions))
     }
 
     /// The number of records; `None` until the digests of all ranges are known.
     pub fn records(&self) -> Option<u64> {
-        self.shared.waiting.lock().digests.iter().map(|range| range.map(|(_, records)| records)).sum()
+        self.shared.waiting.lock().digests.iter().map(|sum| sum.is_complete.then_some(sum.records as u64)).sum()
     }
 
     /// The keys in a range, each with the digest of its record.
@@ -114,21 +173,6 @@ impl RingStore {
 }
 
 impl Shared {
-    pub(super) fn digest(&self, waiting: &mut Waiting, range: HashRange) -> Result<u64, StateError> {
-        if waiting.digests.len() != range.count {
-            waiting.digests = vec![None; range.count];
-        }
-        if let Some(Some((digest, _))) = waiting.digests.get(range.number) {
-            return Ok(*digest);
-        }
-        let versions = self.versions(self.freeze(waiting, range)?)?;
-        let digest = range_digest(&versions);
-        if let Some(kept) = waiting.digests.get_mut(range.number) {
-            *kept = Some((digest, versions.values().filter(|digest| **digest != 0).count() as u64));
-        }
-        Ok(digest)
-    }
-
     fn freeze(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
         let in_range = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
         let pending = in_range.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
@@ -146,5 +190,24 @@ impl Shared {
         }
         versions.extend(pending);
         Ok(versions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_keeps_the_changes_during_its_scan() {
+        let mut sum = RangeSum::default();
+        sum.replace(8, 0);
+        let earlier = sum;
+        let scanned = Versions::from([(RingKey::new(0, b"a"), 1), (RingKey::new(0, b"b"), 2)]);
+        sum.replace(2, 4);
+        sum.replace(0, 16);
+        for _ in 0..2 {
+            sum.complete(earlier, &scanned);
+            assert_eq!((sum.known_digest(), sum.records), (Some(1 ^ 4 ^ 16), 3));
+        }
     }
 }

@@ -40,16 +40,16 @@ async fn deletes_are_forgotten_behind_the_horizon() {
     again.write(write(3, 60, Some("blue"))).unwrap();
     store.merge(keys[1].clone(), &again).unwrap().await.unwrap();
     store.forget_deletes(50).await.unwrap();
-    assert_eq!((store.oldest_tombstone().unwrap(), store.get(&keys[0]).unwrap()), (Some(50), deleted.clone()));
+    assert_eq!((store.oldest_tombstone().await.unwrap(), store.get(&keys[0]).unwrap()), (Some(50), deleted.clone()));
     store.forget_deletes(51).await.unwrap();
-    assert_eq!(store.oldest_tombstone().unwrap(), None);
+    assert_eq!(store.oldest_tombstone().await.unwrap(), None);
     assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0, [(keys[1].clone(), again)]);
     // Another owner may still have the tombstone.
     store.merge(keys[0].clone(), &deleted).unwrap().await.unwrap();
     assert_eq!(store.get(&keys[0]).unwrap(), Record::default());
     assert_eq!(store.versions(HashRange::of(0, 4096)).await.unwrap(), BTreeMap::new());
     assert!(!store.is_empty().unwrap());
-    assert_eq!(store.keys(b"", None, 10, |_| true).unwrap(), (vec![Bytes::from("k")], false));
+    assert_eq!(store.keys(b"", None, 10, |_| true).await.unwrap(), (vec![Bytes::from("k")], false));
 }
 
 #[tokio::test]
@@ -84,14 +84,14 @@ async fn present_keys_are_listed_in_order() {
     let mut deleted = record(1, "red");
     deleted.write(write(2, 5, None)).unwrap();
     store.merge(RingKey::new(1, b"a/2"), &deleted).unwrap().await.unwrap();
-    let keys = |after: Option<&str>, limit, owned: u64| {
-        let (keys, more) = store.keys(b"a/", after.map(str::as_bytes), limit, |hash| hash <= owned).unwrap();
+    let keys = async |after: Option<&str>, limit, owned: u64| {
+        let (keys, more) = store.keys(b"a/", after.map(str::as_bytes), limit, move |hash| hash <= owned).await.unwrap();
         (keys.iter().map(|key| String::from_utf8(key.to_vec()).unwrap()).collect::<Vec<_>>().join(" "), more)
     };
-    assert_eq!(keys(None, 9, 9), ("a/1 a/3".to_owned(), false));
-    assert_eq!(keys(None, 1, 9), ("a/1".to_owned(), true));
-    assert_eq!(keys(Some("a/1"), 1, 9), ("a/3".to_owned(), false));
-    assert_eq!(keys(Some("A"), 9, 2), ("a/1".to_owned(), false));
+    assert_eq!(keys(None, 9, 9).await, ("a/1 a/3".to_owned(), false));
+    assert_eq!(keys(None, 1, 9).await, ("a/1".to_owned(), true));
+    assert_eq!(keys(Some("a/1"), 1, 9).await, ("a/3".to_owned(), false));
+    assert_eq!(keys(Some("A"), 9, 2).await, ("a/1".to_owned(), false));
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ pub(in crate::storage) struct Cache {
 
 /// Lets a reader that missed a row store it later.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ticket {
+pub(in crate::storage) struct Ticket {
     shard: usize,
     version: u64,
 }
@@ -76,7 +76,7 @@ impl Cache {
     }
 
     /// The row of a key, or a ticket to store it.
-    pub(super) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, Ticket> {
+    pub(in crate::storage) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, Ticket> {
         let key = key.as_ref();
         let at = self.shard_of(key);
         let mut shard = self.shards[at].lock();

@@ -218,6 +218,12 @@ impl Engine {
         (tables.get)(row).map_err(|error| self.shared.error(&error))
     }
 
+    /// Whether [`Self::get`] would search the tables for this row.
+    pub(in crate::storage) fn needs_tables(&self, row: &[u8]) -> bool {
+        let view = &self.shared.status.lock().view;
+        view.tables.bytes > 0 && view.get_from_memory(row).is_none()
+    }
+
     /// Shows all batches up to now, and none that come later. Touches no disk.
     pub(in crate::storage) fn snapshot(&self) -> Snapshot {
         Snapshot { view: self.shared.status.lock().view.clone(), shared: self.shared.clone() }
