@@ -211,7 +211,9 @@ const BEARABLE: [&str; 14] = [
 
 /// Whether a request to the ring should succeed in spite of this fault. Requests to its victim need not.
 fn is_bearable(fault: &Injection, done: &RingOperation) -> bool {
-    BEARABLE.contains(&fault.fault.as_str()) && done.asked.is_none_or(|node| fault.on != format!("n{}", node + 1))
+    // The name may have an addition, as in "n2, deaf".
+    let is_victim = |node: usize| fault.on.split(", ").any(|name| name == format!("n{}", node + 1));
+    BEARABLE.contains(&fault.fault.as_str()) && !done.asked.is_some_and(is_victim)
 }
 
 /// Finds log lines that no process may write, not even during a fault.
