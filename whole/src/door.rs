@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_client::api::txn::Relation;
 use muster_e2e::torture::coordination::{ACCOUNTS, Ask, Change, Coordination, Door, LOCK, Message, Reply, TTL, WAIT};
+use muster_e2e::torture::impatient::LASTING;
 use muster_e2e::torture::operation::Micros;
 use muster_node::kv::service::Keyspace;
 use muster_node::kv::{
@@ -99,19 +100,29 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             keyspace.write(Put { lifetime, ..Put::new(key, "") }.into(), None, TIMEOUT).await.map(|_| Reply::Done)?
         }
         Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
-        Ask::Lock => lock(keyspace, LockLease::New(TTL), Some(WAIT)).await?,
-        Ask::Unlock(token) => {
-            keyspace.unlock(&LockName::new(&LOCK.into()), token, TIMEOUT).await?.map_or(Reply::Gone, |_| Reply::Done)
+        Ask::Lock => match keyspace.lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
+            Some(holder) => Reply::Locked(holder.token, holder.lease),
+            None => Reply::Failed("the lock is taken".to_owned()),
+        },
+        Ask::Unlock(token) => unlock(keyspace, LOCK, token).await?,
+        Ask::GrantLasting => Reply::Granted(keyspace.grant(None, LASTING, None, TIMEOUT).await?),
+        Ask::LockWithin(name, lease, patience) => {
+            // Both APIs drop the future when their client hangs up.
+            let request = lock_request(&name, LockLease::Given(lease), None);
+            let locked = tokio::time::timeout(patience, keyspace.lock(&request)).await;
+            locked.unwrap_or(Ok(None))?.map_or(Reply::GaveUp, |holder| Reply::Held(holder.token))
         }
+        Ask::Release(name, token) => unlock(keyspace, &name, token).await?,
     })
 }
 
-async fn lock(keyspace: &Arc<Keyspace>, lease: LockLease, wait: Option<Duration>) -> Result<Reply, WriteError> {
-    let request = LockRequest { name: LockName::new(&LOCK.into()), lease, value: None, wait, timeout: TIMEOUT };
-    Ok(match keyspace.lock(&request).await? {
-        Some(holder) => Reply::Locked(holder.token, holder.lease),
-        None => Reply::Failed("the lock is taken".to_owned()),
-    })
+fn lock_request(name: &str, lease: LockLease, wait: Option<Duration>) -> LockRequest {
+    LockRequest { name: LockName::new(&name.into()), lease, value: None, wait, timeout: TIMEOUT }
+}
+
+async fn unlock(keyspace: &Keyspace, name: &str, token: u64) -> Result<Reply, WriteError> {
+    let released = keyspace.unlock(&LockName::new(&name.into()), token, TIMEOUT).await?;
+    Ok(released.map_or(Reply::Gone, |_| Reply::Done))
 }
 
 /// Starts a watch, which ends when its client drops the receiver.

@@ -18,11 +18,13 @@
 //! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
 //! | [`leases`] | a lease never ends early, and ends in time |
 //! | [`locks`] | a lock has one holder at a time, and tokens grow |
+//! | [`abandoned`] | a call for a lock that gives up leaves no key behind, and releases no lock |
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
 //! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
 //! | [`gone`] | a value of the ring that was deleted or replaced never returns |
 //! | [`siblings`] | each value in an answer of the ring was written, is there once, and was not replaced |
 
+pub mod abandoned;
 pub mod atomic;
 pub mod cut;
 pub mod durable;
@@ -71,7 +73,7 @@ impl fmt::Display for Violation {
 pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All judges.
-pub const JUDGES: [Judge; 19] = [
+pub const JUDGES: [Judge; 20] = [
     ("linearizable", linearizable::judge),
     ("order", order::judge),
     ("cut", cut::judge),
@@ -87,6 +89,7 @@ pub const JUDGES: [Judge; 19] = [
     ("serializable", serializable::judge),
     ("leases", leases::judge),
     ("locks", locks::judge),
+    ("abandoned", abandoned::judge),
     ("atomic", atomic::judge),
     ("kept", kept::judge),
     ("gone", gone::judge),

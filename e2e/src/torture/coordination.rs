@@ -6,6 +6,7 @@
 //! | `_t/0` to `_t/3` | transactions read all of them, and write two if these have not changed |
 //! | `_l/...` | each has a lease or a TTL, which its client renews a few times |
 //! | `_locks/...`, `_fenced` | one lock, and a key to which its holders write their tokens |
+//! | `_locks/CLIENT-NUMBER/...` | locks for which [`impatient`](super::impatient) clients give up their calls |
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,6 +58,12 @@ pub enum Ask {
     Lock,
     /// Releases the lock that has this token.
     Unlock(u64),
+    /// Grants a lease that outlasts the run.
+    GrantLasting,
+    /// Waits for the lock of this name, and hangs up after this time.
+    LockWithin(String, LeaseId, Duration),
+    /// Releases the lock of this name that has this token.
+    Release(String, u64),
 }
 
 /// The result of a request.
@@ -68,6 +75,10 @@ pub enum Reply {
     Granted(LeaseId),
     /// The client holds the lock with this token and lease.
     Locked(u64, LeaseId),
+    /// [`Ask::LockWithin`] has got the lock, with this token.
+    Held(u64),
+    /// The client has hung up.
+    GaveUp,
     /// Any other request has succeeded.
     Done,
     /// The lease or the holder does not exist.
@@ -240,7 +251,7 @@ pub trait Door: Sync {
     ) -> impl Future<Output = ()> + Send;
 }
 
-async fn ask(door: &impl Door, node: usize, ask: Ask) -> Reply {
+pub(super) async fn ask(door: &impl Door, node: usize, ask: Ask) -> Reply {
     let began = door.now();
     let reply = door.send(node, &ask).await;
     let exchange = Exchange { began, ended: door.now(), ask, reply: reply.clone() };
@@ -263,6 +274,7 @@ pub async fn work(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool)
         transact(door, client, dice(2), goes_on),
         lease(door, client, dice(3), goes_on),
         lock(door, client, dice(4), goes_on),
+        super::impatient::work(door, client, dice(9), goes_on),
         watching
     );
 }

@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::client::{Addresses, GIVE_UP, SERVER_GIVES_UP, found_on};
 use super::coordination::{ACCOUNTS, Ask, Change, Coordination, Door, LOCK, Message, Reply, TTL, WAIT};
+use super::impatient::LASTING;
 use super::operation::{Found, Micros};
 use super::record::Recorder;
 use crate::http::Http;
@@ -106,8 +107,16 @@ impl Door for HttpDoor {
             Ask::Renew(lease) => http.post(url(&format!("/leases/{lease}/renew")), &json!({})),
             Ask::Lock => http.post(url(&format!("/locks/{LOCK}")), &json!({ "ttl": ttl, "wait": Span(WAIT) })),
             Ask::Unlock(token) => http.delete(url(&format!("/locks/{LOCK}"))).query("token", token),
+            Ask::GrantLasting => http.post(url("/leases"), &json!({ "ttl": Span(LASTING) })),
+            Ask::LockWithin(name, lease, _) => {
+                http.post(url(&format!("/locks/{name}")), &json!({ "lease": lease, "wait": "1m" }))
+            }
+            Ask::Release(name, token) => http.delete(url(&format!("/locks/{name}"))).query("token", token),
         };
-        let answer = match call.query("timeout", SERVER_GIVES_UP).within(GIVE_UP).send().await {
+        let patience = if let Ask::LockWithin(_, _, patience) = ask { *patience } else { Duration::MAX };
+        let sending = call.query("timeout", SERVER_GIVES_UP).within(GIVE_UP).send();
+        let Ok(result) = tokio::time::timeout(patience, sending).await else { return Reply::GaveUp };
+        let answer = match result {
             Ok(answer) if answer.is_unread() => return Reply::Failed("a bare 408".to_owned()),
             Ok(answer) => answer,
             Err(lost) if lost.unsent => return Reply::Failed(lost.reason),
@@ -128,9 +137,10 @@ impl Door for HttpDoor {
                 Reply::Listed(succeeded, revision, found_on(page))
             }
             Ask::ListAt(_) => Reply::Listed(true, answer.json::<Page>().revision, found_on(&answer.json())),
-            Ask::Grant => Reply::Granted(answer.json::<Granted>().id),
+            Ask::LockWithin(..) => Reply::Held(answer.json::<Holder>().token),
+            Ask::Grant | Ask::GrantLasting => Reply::Granted(answer.json::<Granted>().id),
             Ask::Lock => Reply::Locked(answer.json::<Holder>().token, answer.json::<Holder>().lease),
-            Ask::Compact(_) | Ask::Attach(..) | Ask::Renew(_) | Ask::Unlock(_) => Reply::Done,
+            Ask::Compact(_) | Ask::Attach(..) | Ask::Renew(_) | Ask::Unlock(_) | Ask::Release(..) => Reply::Done,
         }
     }
 

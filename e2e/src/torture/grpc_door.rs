@@ -37,7 +37,7 @@ impl Door for GrpcDoor {
     }
 
     async fn send(&self, node: usize, ask: &Ask) -> Reply {
-        if matches!(ask, Ask::Attach(_, None) | Ask::Unlock(_)) {
+        if matches!(ask, Ask::Attach(_, None) | Ask::Unlock(_) | Ask::GrantLasting | Ask::Release(..)) {
             return self.0.send(node, ask).await;
         }
         let Some(client) = self.connect(node).await else { return Reply::Failed("no connection".to_owned()) };
@@ -136,7 +136,15 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
             let won = timeout(WAIT, client.call::<CampaignResponse>(Method::Campaign, &campaign)).await;
             Reply::Locked(won.map_err(|_| Status::TIMEOUT)??.leader.expect("a key").rev as u64, lease(id))
         }
-        Ask::Unlock(_) => unreachable!("it goes over HTTP"),
+        Ask::LockWithin(name, id, patience) => {
+            let campaign =
+                CampaignRequest { name: format!("_locks/{name}").into(), lease: number(id), value: Bytes::new() };
+            match timeout(*patience, client.call::<CampaignResponse>(Method::Campaign, &campaign)).await {
+                Ok(won) => Reply::Held(won?.leader.expect("a key").rev as u64),
+                Err(_) => Reply::GaveUp,
+            }
+        }
+        Ask::Unlock(_) | Ask::GrantLasting | Ask::Release(..) => unreachable!("it goes over HTTP"),
     })
 }
 

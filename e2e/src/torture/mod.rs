@@ -11,6 +11,7 @@ pub mod client;
 pub mod coordination;
 mod door;
 mod grpc_door;
+pub mod impatient;
 pub mod operation;
 pub mod record;
 mod replay;
