@@ -17,9 +17,9 @@ use crate::storage::Storage;
 pub(super) struct Layouts(Mutex<VecDeque<(u64, Instant)>>);
 
 impl Layouts {
-    /// The version that this node used `age` ago; 0 if it does not know.
+    /// The version that this node used `age` ago. It is at least 1, because no owner had a write before the first layout.
     pub(super) fn used_before(&self, age: Duration) -> u64 {
-        self.0.lock().iter().rfind(|(_, since)| since.elapsed() >= age).map_or(0, |(version, _)| *version)
+        self.0.lock().iter().rfind(|(_, since)| since.elapsed() >= age).map_or(0, |(version, _)| *version).max(1)
     }
 
     /// How long this node has used the present layout.
