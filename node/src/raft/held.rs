@@ -3,8 +3,8 @@
 //! While a client writes one value after another, the next entries follow at once. An update of its own would cost one
 //! more request and answer for each write and follower, on the threads that the next write needs.
 //!
-//! Only the follower's own copy of the data waits for the update. The leader answers the writer, and for a linearizable
-//! read it sends the commit index at once (`majority.rs`).
+//! Only the follower's own copy of the data waits for the update. The leader sends the commit index at once with its
+//! answer to a forwarded write (`proposer.rs`), and for a linearizable read (`majority.rs`).
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -86,9 +86,10 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
         Call::Lease(call) => Answer::Lease(this.leases.answer(call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.leads() {
-                return Answer::Write(Err(Refusal::NotLeader(this.view.leader())));
+                return Answer::Write(Err(Refusal::NotLeader(this.view.leader())), None);
             }
-            Answer::Write(this.proposer.propose_forwarded(writes).await)
+            let outcomes = this.proposer.propose_forwarded(writes).await;
+            Answer::Write(outcomes, this.log_store.commit())
         }
         Call::Admin(AdminCall::YouHaveLeft) => {
             this.guard.check_removal(from).await;

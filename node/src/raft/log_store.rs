@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
-use super::wire::FollowerState;
+use super::wire::{Commit, FollowerState};
 use crate::storage::Position;
 use crate::storage::log::recent::Recent;
 use crate::storage::log::{Callback, Log, LogError, Record};
@@ -99,6 +99,13 @@ impl LogStore {
     /// grants it or acknowledges a leader.
     pub(super) fn follower_state(&self) -> Option<FollowerState> {
         Some(FollowerState { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
+    }
+
+    /// The last entry that this node has applied, for a follower that waits for it.
+    pub(super) fn commit(&self) -> Option<Commit> {
+        let entry = log_id(self.state.as_ref()?.applied()?);
+        let vote = self.vote().ok()??;
+        Some(Commit { entry, vote })
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {

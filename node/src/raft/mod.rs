@@ -130,6 +130,7 @@ pub struct Replication {
     pub(crate) leases: Leases,
     name: String,
     storage: Arc<Storage>,
+    log_store: log_store::LogStore,
     calls: Calls,
     transfer: Transfer,
     mailbox: mpsc::Sender<(Uuid, Vec<u8>)>,
@@ -219,8 +220,8 @@ impl Replication {
         };
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
-        let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
-        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), log_store);
+        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), log_store.clone());
+        let proposer = Proposer::start(view.clone(), calls.clone(), reads.clone(), progress.clone());
         let leases = Leases {
             view: view.clone(),
             calls: calls.clone(),
@@ -268,6 +269,7 @@ impl Replication {
             leases,
             name: options.name,
             storage,
+            log_store,
             calls,
             transfer,
             mailbox,

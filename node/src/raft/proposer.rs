@@ -3,22 +3,29 @@
 //! Writes that arrive while a batch is under way go into the next one: one entry, one sync, one message to each
 //! follower. A single writer waits for no batch and no other task: while no write is queued, the caller proposes its
 //! own. On a follower, the same batch is forwarded to the leader.
+//!
+//! A write has an outcome only after this node has applied it. So every local read sees the writes that this node has
+//! acknowledged, and no reader waits for that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use muster_cluster::world;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
+use super::read_index::ReadIndex;
 use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
-use super::wire::{Answer, Call, Calls, Refusal};
+use super::wire::{Answer, Call, Calls, Commit, Refusal};
 use crate::kv::{ClusterOperation, Command, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
@@ -59,14 +66,20 @@ pub(crate) struct Proposer {
 struct Context {
     view: Arc<ClusterView>,
     calls: Calls,
+    reads: ReadIndex,
     progress: watch::Receiver<Progress>,
     stamps: Mutex<Stamps>,
 }
 
 impl Proposer {
-    pub(super) fn start(view: Arc<ClusterView>, calls: Calls, progress: watch::Receiver<Progress>) -> Self {
+    pub(super) fn start(
+        view: Arc<ClusterView>,
+        calls: Calls,
+        reads: ReadIndex,
+        progress: watch::Receiver<Progress>,
+    ) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
-        let context = Arc::new(Context { view, calls, progress, stamps: Mutex::default() });
+        let context = Arc::new(Context { view, calls, reads, progress, stamps: Mutex::default() });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
         tokio::spawn(run(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
@@ -232,7 +245,14 @@ async fn submit<P>(
                 }
             }
         }
-        Some(leader) => forward(context, leader, writes, deadline).await,
+        Some(leader) => {
+            let latest = Instant::now() + FORWARD_TIMEOUT;
+            let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+            let (outcomes, commit) = forward(context, leader, writes, deadline).await?;
+            drop(permit);
+            timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| Refusal::Unknown)??;
+            Ok(outcomes)
+        }
         None => Err(Refusal::NotLeader(None)),
     }
 }
@@ -270,17 +290,17 @@ async fn forward(
     context: &Context,
     leader: Uuid,
     writes: Vec<Write>,
-    deadline: Option<Instant>,
-) -> Result<Vec<Outcome>, Refusal> {
-    let left = deadline.map_or(FORWARD_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
+    deadline: Instant,
+) -> Result<(Vec<Outcome>, Option<Commit>), Refusal> {
+    let left = deadline.saturating_duration_since(Instant::now());
     let answer = tokio::select! {
-        answer = context.calls.call(leader, Call::Write(writes), left.min(FORWARD_TIMEOUT)) => answer,
+        answer = context.calls.call(leader, Call::Write(writes), left) => answer,
         // A leader that was deposed while it was paused or cut off may never answer. Its batches must not hold up those
         // for the new leader.
         _ = context.view.other_leader(leader) => Err(RpcError::Lost("another node leads now".to_owned())),
     };
     match answer {
-        Ok(Answer::Write(result)) => result,
+        Ok(Answer::Write(outcomes, commit)) => Ok((outcomes?, commit)),
         Ok(other) => {
             log::warn!("{leader} answered a batch of writes with {other:?}");
             Err(Refusal::Unknown)
@@ -288,6 +308,34 @@ async fn forward(
         Err(RpcError::Unsent(_)) => Err(Refusal::NotLeader(None)),
         Err(RpcError::Overloaded) => Err(Refusal::Overloaded),
         Err(RpcError::Lost(_)) => Err(Refusal::Unknown),
+    }
+}
+
+/// Waits until this node has applied the writes that the leader has just answered.
+async fn wait_until_applied(context: &Context, commit: Option<Commit>) -> Result<(), Refusal> {
+    let index = match commit {
+        Some(commit) => {
+            announce(&context.view, commit);
+            commit.entry.index
+        }
+        // The leader has release 3.3. A read index covers the writes too.
+        None => context.reads.confirm().await.map_err(|_| Refusal::Unknown)?.index,
+    };
+    let mut progress = context.progress.clone();
+    let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index)).await;
+    applied.map(drop).map_err(|_| Refusal::Unknown)
+}
+
+/// Passes the leader's commit to the engine, as a heartbeat. The replication stream brings the same commit later (see
+/// `held.rs`), so this only saves time.
+fn announce(view: &ClusterView, Commit { entry, vote }: Commit) {
+    let own_vote = view.raft.server_metrics().borrow_watched().vote;
+    let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();
+    if follows && view.may_vote() {
+        let heartbeat =
+            AppendEntriesRequest { vote, prev_log_id: None, leader_commit: Some(entry), entries: Vec::new() };
+        // The first poll puts the heartbeat into the engine's queue.
+        let _: Option<_> = view.raft.append_entries(heartbeat).now_or_never();
     }
 }
 

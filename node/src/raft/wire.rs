@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
-use super::types::TypeConfig;
+use super::types::{LogId, TypeConfig, Vote};
 use crate::kv::{Outcome, Write};
 use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
@@ -90,6 +90,15 @@ pub(crate) struct FollowerState {
     pub(crate) applied: u64,
 }
 
+/// An entry that is committed, as a heartbeat would announce it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Commit {
+    /// The entry.
+    pub(crate) entry: LogId,
+    /// The sender's vote, taken after it has applied the entry. Every leader from this term on has the entry.
+    pub(crate) vote: Vote,
+}
+
 /// A voter's report of its own disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskReport {
@@ -132,8 +141,9 @@ pub(crate) enum Answer {
     Election,
     /// To `ReadIndex`.
     ReadIndex(Result<u64, Refusal>),
-    /// To `Write`: one outcome for each write, in order.
-    Write(Result<Vec<Outcome>, Refusal>),
+    /// To `Write`: one outcome for each write, in order, and a commit that covers the writes. Releases up to 3.3 send no
+    /// commit, and ignore the one that they receive.
+    Write(Result<Vec<Outcome>, Refusal>, #[serde(deserialize_with = "if_present")] Option<Commit>),
     /// To `Admin`.
     Admin(Result<(), AdminRefusal>),
     /// The node's engine has stopped, or the node must not vote yet. The text is for people.

@@ -335,9 +335,8 @@ impl Call {
         self.header(self.app.keyspace.revision())
     }
 
-    /// A member of etcd applies a write before it answers. So even a serializable read sees the node's own writes.
     fn freshness(&self, serializable: bool) -> Freshness {
-        if serializable { self.app.keyspace.own_writes() } else { Freshness::LINEARIZABLE }
+        if serializable { Freshness::default() } else { Freshness::LINEARIZABLE }
     }
 
     fn done(&self) -> Done {

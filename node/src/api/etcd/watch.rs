@@ -21,7 +21,7 @@ use super::range::{key_value, keys};
 use super::{Call, Codec, LONGEST_WAIT, Messages, Reply};
 use crate::kv::keys::Span;
 use crate::kv::watch::Watcher;
-use crate::kv::{self, Keys, ReadError, Rejection};
+use crate::kv::{self, Freshness, Keys, ReadError, Rejection};
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -146,7 +146,7 @@ impl Watches {
         };
         let keyspace = self.call.app.keyspace.clone();
         let watcher = match keyspace
-            .watch(keys.clone(), (start > 0).then_some(start), keyspace.own_writes(), LONGEST_WAIT)
+            .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), LONGEST_WAIT)
             .await
         {
             Ok(watcher) => watcher,

@@ -6,7 +6,7 @@ mod reads;
 mod writes;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use muster_client::api::session::Session;
@@ -61,8 +61,6 @@ pub struct Keyspace {
     arrivals: Arrivals,
     /// The number of requests that pause before they try again.
     retrying: AtomicU32,
-    /// The highest revision of a write that this node has answered.
-    answered: AtomicU64,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -94,7 +92,6 @@ impl Keyspace {
             session: Session::new(world::uuid().as_u128()),
             arrivals,
             retrying: AtomicU32::new(0),
-            answered: AtomicU64::new(0),
         }
     }
 

@@ -1,6 +1,5 @@
 //! Reads and watches. This node answers them, once its data is as fresh as the client wants.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -119,14 +118,6 @@ impl Keyspace {
         }
     }
 
-    /// The freshness that includes the writes which this node has answered. A follower may answer a write before it has
-    /// applied it. Without a leader it cannot catch up, so its present state has to do.
-    pub fn own_writes(&self) -> Freshness {
-        let answered = Some(self.answered.load(Ordering::Relaxed));
-        let min_revision = answered.filter(|answered| *answered > self.revision() && self.leader().is_some());
-        Freshness { min_revision, ..Freshness::default() }
-    }
-
     /// Waits until this node has applied `revision`, or knows that no node has.
     pub async fn catch_up(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
         if self.revision() < revision { self.linearize(deadline).await } else { Ok(()) }
@@ -171,7 +162,7 @@ impl Keyspace {
         self.has_data()
     }
 
-    pub(super) async fn wait_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
+    async fn wait_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
         if self.revision() >= revision {
             return Ok(());
         }

@@ -1,12 +1,11 @@
-//! Writes. Each goes to the leader, and is retried where that is safe.
+//! Writes. Each goes to the leader, and is retried where that is safe. This node applies a write before it answers.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use muster_client::api::session::WriteId;
 use muster_ring::LayoutChange;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{Keyspace, STOPPING};
 use crate::kv::memory::REMEMBERED_MS;
@@ -16,7 +15,7 @@ use crate::kv::{
     Write, WriteError, Written, session,
 };
 use crate::raft::Refusal;
-use crate::storage::state::{Progress, Reader};
+use crate::storage::state::Reader;
 
 /// 9 min. The cluster forgets a session after ten, and an admitted write may wait for a minute before it is applied.
 const LONGEST_IDLE: Duration = Duration::from_millis(REMEMBERED_MS - 60_000);
@@ -74,31 +73,20 @@ impl Keyspace {
         }
     }
 
-    /// The second half: it reads the results once this node has the transaction's revision.
+    /// The second half: it reads the results of the transaction that got this revision.
     pub async fn read_results<T: Send + 'static>(
         &self,
         revision: u64,
         deadline: Instant,
         read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, WriteError> {
-        let results = async {
-            self.wait_revision(revision, deadline).await?;
-            self.disk.run(deadline, |state| read(&state.reader()?)).await
-        };
-        results.await.map_err(|error| WriteError::NoResults(revision, error))
+        let results = self.disk.run(deadline, |state| read(&state.reader()?)).await;
+        results.map_err(|error| WriteError::NoResults(revision, error))
     }
 
     /// Drops the history before a revision, waiting like [`Self::write`].
     pub async fn compact(&self, revision: u64, timeout: Duration) -> Result<(), WriteError> {
-        let deadline = Instant::now() + timeout;
-        let compacted = self.change(Operation::Compact(revision), None, deadline).await;
-        if compacted.is_ok() {
-            // A follower applies it a little later than the leader, and the client's next read must see it.
-            let mut progress = self.progress.clone();
-            let is_applied = |now: &Progress| now.history.is_some_and(|history| history.floor >= revision);
-            let _: Result<_, _> = timeout_at(deadline, progress.wait_for(is_applied)).await;
-        }
-        compacted.map(drop)
+        self.change(Operation::Compact(revision), None, Instant::now() + timeout).await.map(drop)
     }
 
     /// Sets a value of the replicated configuration, waiting like [`Self::write`].
@@ -122,8 +110,6 @@ impl Keyspace {
         {
             return Err(WriteError::Rejected(rejection));
         }
-        // The client's next request to this node must see the change.
-        let _: Result<_, _> = self.linearize(deadline).await;
         Ok(())
     }
 
@@ -151,6 +137,10 @@ impl Keyspace {
         idempotency: Option<Idempotency>,
         deadline: Instant,
     ) -> Result<Outcome, WriteError> {
+        // The leader would apply the write, but this node could not acknowledge it.
+        if self.view.cannot_apply() {
+            return Err(WriteError::DiskFull(self.view.why_disk_full()));
+        }
         if operation.needs_history() {
             self.wait_for_history(deadline).await?;
         }
@@ -158,13 +148,6 @@ impl Keyspace {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
             Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
-            outcome @ (Outcome::Put { revision, .. }
-            | Outcome::Deleted { revision, .. }
-            | Outcome::PrefixDeleted { revision, .. }
-            | Outcome::Txn { revision, .. }) => {
-                self.answered.fetch_max(revision, Ordering::Relaxed);
-                Ok(outcome)
-            }
             outcome => Ok(outcome),
         }
     }
