@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rand::RngExt;
 use rustix::fs::SeekFrom;
@@ -22,6 +23,11 @@ const SECTOR: u64 = 512;
 /// Whether the current machine has lost its power. Its files must not change then. False outside of a simulation.
 pub fn is_lost() -> bool {
     try_with(|world| world.current.is_some_and(|current| !world.machines[current].powered)).unwrap_or(false)
+}
+
+/// How much longer than usual a sync takes on the current machine.
+pub fn sync_delay() -> Duration {
+    with(|world| world.here().disk.sync_delay)
 }
 
 /// The unsynced sectors of a file, with their previous content.
@@ -112,6 +118,8 @@ pub fn reached() -> io::Result<()> {
 pub(crate) struct Disk {
     /// The number of syncs.
     pub(crate) syncs: u64,
+    /// How much longer than usual a sync takes.
+    pub(crate) sync_delay: Duration,
     pub(crate) sectors: Sectors,
     /// The number of the sync at which the power fails.
     pub(crate) fails: Option<(u64, Moment)>,

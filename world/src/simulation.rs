@@ -140,6 +140,11 @@ impl Simulation {
         with(|world| world.machines[machine].disk.syncs)
     }
 
+    /// Makes each sync of a machine's disk take this much longer.
+    pub fn delay_syncs(&mut self, machine: usize, by: Millis) {
+        with(|world| world.machines[machine].disk.sync_delay = Duration::from_millis(by));
+    }
+
     /// The fate of unsynced sectors in all power failures of a machine.
     pub fn sectors(&self, machine: usize) -> Sectors {
         with(|world| world.machines[machine].disk.sectors)

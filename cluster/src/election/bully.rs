@@ -93,7 +93,7 @@ impl Election {
 
     /// Waits for the victory of another node.
     fn defer(&mut self, now: Mono, then: Next) {
-        let until = now + self.lengthen(self.config.victory()) + self.stagger();
+        let until = now + self.wait_for_vote(self.config.victory()) + self.stagger();
         self.phase = Phase::Deferring { until, then };
     }
 

@@ -101,6 +101,8 @@ pub struct Election {
     pub(super) attempts: u32,
     /// How often a wait for others has timed out since the last confirmed leader. The others may only be slow.
     pub(super) timeouts: u32,
+    /// How long a sync of this node's disk takes.
+    pub(super) sync_time: Duration,
     /// This node has used the fallback wait since the last leader. It does not use it twice.
     pub(super) fell_back: bool,
     /// The number of the last question.
@@ -131,6 +133,7 @@ impl Election {
             death: None,
             attempts: 0,
             timeouts: 0,
+            sync_time: Duration::ZERO,
             fell_back: false,
             round,
             phase: Phase::Idle,
@@ -149,6 +152,7 @@ impl Election {
                 self.hurry_if_majority_is_back(now);
             }
             Input::Rank { freshness, priority } => self.rank = Rank { freshness, priority, id: self.rank.id },
+            Input::SyncTime(time) => self.sync_time = time,
             Input::LeaderHeard { leader, term } => {
                 if self.follow(now, leader, term) {
                     self.confirm_leader();
@@ -187,7 +191,7 @@ impl Election {
             Phase::Idle | Phase::Leading => None,
             Phase::Following { stagger } => {
                 let silence = if self.suspected { self.config.lease } else { self.config.window() };
-                Some(self.heard + self.lengthen(silence) + stagger)
+                Some(self.heard + self.wait_for_leader(silence) + stagger)
             }
             Phase::Pausing { until, .. }
             | Phase::Asking { until, .. }
@@ -314,7 +318,7 @@ impl Election {
     /// Tells the caller to run a vote.
     pub(super) fn campaign(&mut self, now: Mono) {
         if self.electorate.reaches_majority() {
-            self.phase = Phase::Campaigning { until: now + self.lengthen(self.config.campaign()) };
+            self.phase = Phase::Campaigning { until: now + self.wait_for_vote(self.config.campaign()) };
             self.push(Output::Campaign);
         } else {
             self.pause(now, self.config.window(), Activity::NoMajority);

@@ -1,6 +1,6 @@
 //! The inputs and outputs of an election core.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use uuid::Uuid;
 
@@ -31,6 +31,9 @@ pub enum Input {
         /// The operator's preference.
         priority: i32,
     },
+    /// How long a sync of this node's disk takes at present; zero until this is reported. With slow disks, the core
+    /// waits longer for a leader and for a vote.
+    SyncTime(Duration),
     /// This node received a heartbeat or an entry from the leader.
     LeaderHeard {
         /// The leader.

@@ -41,3 +41,4 @@ pub use core::Election;
 pub use io::{Activity, Input, Output};
 pub use message::{DecodeError, MAX_TERM, Message, Stance};
 pub use rank::{Freshness, Rank};
+pub use waits::{SYNCS_OF_SILENCE, SYNCS_PER_VOTE};

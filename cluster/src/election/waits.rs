@@ -17,14 +17,35 @@ const STAGGERED: u32 = 8;
 /// How often the pause between attempts doubles: from 30 ms to 480 ms. The window limits it.
 const DOUBLINGS: u32 = 4;
 
-/// How often the waits for others double. A vote may then take two leases.
-const LENGTHENINGS: u32 = 2;
+/// How often the waits for others double.
+const LENGTHENINGS: u32 = 4;
+
+/// No wait doubles beyond this number of leases: 2.4 s by default.
+const MAX_LEASES: u32 = 8;
+
+/// The syncs that a vote may take, one after another. The candidate stores its vote, then the voters store theirs, and
+/// then the candidate stores its victory. Each step takes two syncs, and two more are a reserve.
+pub const SYNCS_PER_VOTE: u32 = 8;
+
+/// The syncs for which a working node may be silent. It answers only after it has stored its vote and its entries.
+pub const SYNCS_OF_SILENCE: u32 = 4;
 
 impl Election {
     /// Doubles a wait for others after each timeout. Where all nodes are slow, a fixed wait might always end before the
     /// answer.
     pub(super) fn lengthen(&self, wait: Duration) -> Duration {
-        wait * 2_u32.pow(self.timeouts.min(LENGTHENINGS))
+        let doubled = wait * 2_u32.pow(self.timeouts.min(LENGTHENINGS));
+        doubled.min(self.config.lease * MAX_LEASES)
+    }
+
+    /// The wait for the end of a vote, which is `usual` while disks are fast and no wait has timed out.
+    pub(super) fn wait_for_vote(&self, usual: Duration) -> Duration {
+        self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_PER_VOTE))
+    }
+
+    /// The same for the next heartbeat of the leader.
+    pub(super) fn wait_for_leader(&self, usual: Duration) -> Duration {
+        self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_OF_SILENCE))
     }
 
     /// Ends a pause early.

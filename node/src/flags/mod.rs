@@ -123,8 +123,8 @@ pub struct Flags {
     pub heartbeat: Span,
 
     /// How long the leader is silent before the others elect a new one: at least three heartbeats, and at most 1m.
-    /// 300ms by default, so that writes resume half a second after a leader fails. Raise it if a round trip with two
-    /// disk syncs takes longer than half of it, for example between sites or on slow disks.
+    /// 300ms by default, so that writes resume half a second after a leader fails. Raise it if a round trip between
+    /// nodes takes longer than half of it. On slow disks, the nodes wait longer by themselves.
     #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
     pub election_timeout: Span,
 

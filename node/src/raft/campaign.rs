@@ -14,18 +14,16 @@ use muster_cluster::election::{Activity, Config, Election, Freshness, Input, Mes
 use muster_cluster::swim::MemberState;
 use muster_cluster::time::Mono;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::TransferLeaderRequest;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
-use super::death;
 use super::leadership::Leadership;
 use super::tally::{Refused, Tally};
-use super::types::{NodeId, Raft};
 use super::view::ClusterView;
 use super::wire::{Call, Calls};
+use super::{death, leader_lease};
 use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
 
@@ -85,7 +83,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
             if output == Output::Campaign {
                 tally.begin(Instant::now(), &known.out_of_reach);
             }
-            perform(&context, output, &findings, &mut campaign).await;
+            perform(&context, output, &findings, &mut campaign);
         }
         context.activity.send_if_modified(|activity| {
             let now = election.activity();
@@ -175,6 +173,7 @@ impl Known {
         let last = view.raft.data_metrics().borrow_watched().last_log;
         let freshness = last.map(|last| Freshness { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { freshness: freshness.unwrap_or_default(), priority: context.priority });
+        election.handle(now, Input::SyncTime(view.sync_time()));
         self.refresh_leader(view, election, now);
         if let Some(leader) = self.leadership.0.filter(|leader| *leader != view.me())
             && let Some(entry) = view.roster().members.get(&leader)
@@ -268,12 +267,7 @@ async fn examine(peers: Peers, leader: Uuid, patience: Duration, findings: mpsc:
     let _: Result<_, _> = findings.send(Finding::Broken { leader, dead }).await;
 }
 
-async fn perform(
-    context: &Context,
-    output: Output,
-    findings: &mpsc::Sender<Finding>,
-    campaign: &mut Option<JoinHandle<()>>,
-) {
+fn perform(context: &Context, output: Output, findings: &mpsc::Sender<Finding>, campaign: &mut Option<JoinHandle<()>>) {
     match output {
         Output::Send { to, message } => {
             let calls = context.calls.clone();
@@ -284,14 +278,18 @@ async fn perform(
                 }
             });
         }
-        Output::DropLease { dead } => give_up_own_lease(&context.view.raft, NodeId(dead)).await,
+        Output::DropLease { dead } => {
+            let Leadership { leader, term, .. } = *context.view.leadership.borrow();
+            // This node may follow another leader by now.
+            if leader == Some(dead) {
+                context.view.contact.give_up(term);
+            }
+        }
         Output::Campaign => {
             let view = &context.view;
-            // A disk that does not answer cannot take a vote, not even this node's own.
-            if context.stopping.load(Ordering::Relaxed)
-                || !view.eligibility.borrow().may_campaign
-                || view.disk.borrow().stalled().is_some()
-            {
+            // A voter whose disk hangs leaves the leadership to the others, if there are any.
+            let is_unfit = view.disk.borrow().stalled().is_some() && view.voters().len() > 1;
+            if is_unfit || context.stopping.load(Ordering::Relaxed) || !view.eligibility.borrow().may_campaign {
                 return;
             }
             // The engine syncs its own vote first. A second request before that is done would make it begin anew, and
@@ -300,10 +298,10 @@ async fn perform(
                 return;
             }
             log::info!("no leader: campaigning");
-            let raft = view.raft.clone();
+            let view = view.clone();
             *campaign = Some(tokio::spawn(async move {
-                let stopped = match raft.trigger().elect(true).await {
-                    Ok(()) => raft.is_initialized().await.err(),
+                let stopped = match leader_lease::campaign(&view).await {
+                    Ok(()) => view.raft.is_initialized().await.err(),
                     Err(stopped) => Some(stopped),
                 };
                 if let Some(error) = stopped {
@@ -311,21 +309,5 @@ async fn perform(
                 }
             }));
         }
-    }
-}
-
-/// Ends this node's lease on a leader that is dead for certain, so that its pre-vote may begin. openraft has no call
-/// for that, but it drops the lease when the leader asks for a transfer. So this node sends itself such a request, and
-/// names the dead leader as the successor. If it named itself, it would send votes that override the lease of every
-/// voter, also that on a living leader.
-async fn give_up_own_lease(raft: &Raft, dead: NodeId) {
-    let vote = raft.server_metrics().borrow_watched().vote;
-    let last = raft.data_metrics().borrow_watched().last_log;
-    // This node has voted for another one meanwhile, so the lease is not on the dead leader.
-    if vote.leader_id.voted_for != dead {
-        return;
-    }
-    if let Err(error) = raft.handle_transfer_leader(TransferLeaderRequest::new(vote, dead, last)).await {
-        log::error!("the engine has stopped: {error}");
     }
 }

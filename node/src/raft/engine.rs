@@ -12,6 +12,8 @@ use super::{ClusterView, Compaction, StartError};
 
 /// Rarer heartbeats would save little, and other parts of the node take a silence of half a second for a fault.
 const LONGEST_CALM: Duration = Duration::from_millis(250);
+/// A voter syncs its pending entries and then its vote, twice. This is enough for syncs of a second.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options of replication.
 #[derive(Debug, Clone)]
@@ -55,13 +57,14 @@ impl Options {
 
 pub(super) fn config(options: &Options) -> Result<Config, StartError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let vote_timeout = ms(VOTE_TIMEOUT.max(options.election_timeout));
     let config = Config {
         cluster_name: "muster".to_owned(),
         heartbeat_interval: ms(options.heartbeat),
-        // Voters keep their lease for the upper bound. The lower bound is the time-out of a vote request, which
-        // includes two syncs. It also times openraft's own elections, which are off.
-        election_timeout_min: ms(options.election_timeout).saturating_sub(1),
-        election_timeout_max: ms(options.election_timeout),
+        // The lower bound is the timeout of a vote request. The upper bound is the engine's lease, which
+        // `leader_lease.rs` ends sooner. Both also time openraft's own elections, which are off.
+        election_timeout_min: vote_timeout.saturating_sub(1),
+        election_timeout_max: vote_timeout,
         enable_elect: false,
         // openraft's ticks would wake every node five times per heartbeat. `send_heartbeats` replaces them.
         enable_tick: false,

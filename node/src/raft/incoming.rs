@@ -7,7 +7,9 @@ use muster_cluster::world;
 use uuid::Uuid;
 
 use super::intake::Intake;
+use super::leader_lease::handle_vote;
 use super::membership::settings;
+use super::tally::Round;
 use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, Answer, CALL_STREAM, Call, Refusal, SNAPSHOT_STREAM};
 use super::{Replication, replication_stream, snapshot_stream};
 use crate::peers::greeting::{Hello, Welcome};
@@ -66,14 +68,18 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
         let eligibility = this.view.eligibility.borrow();
         (!eligibility.may_vote).then(|| Answer::Stopped(eligibility.why_no_vote()))
     };
-    let raft = &this.view.raft;
     match call {
         // A node whose disk may be an old copy grants nothing and does not campaign. No answer is no vote, and leaves
         // the candidate's term alone.
         Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = forbidden() => refused,
-        Call::Vote(request) => raft.vote(request).await.map_or_else(stopped, Answer::Vote),
-        Call::PreVote(request) => raft.pre_vote(request).await.map_or_else(stopped, Answer::Vote),
-        Call::Transfer(request) => raft.handle_transfer_leader(request).await.map_or_else(stopped, Answer::Transfer),
+        Call::Vote(request) => handle_vote(&this.view, Round::Vote, request).await.map_or_else(stopped, Answer::Vote),
+        Call::PreVote(request) => {
+            handle_vote(&this.view, Round::PreVote, request).await.map_or_else(stopped, Answer::Vote)
+        }
+        Call::Transfer(request) => {
+            this.view.contact.give_up(request.from_leader().leader_id.term);
+            this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped, Answer::Transfer)
+        }
         Call::Ping => Answer::Pong,
         Call::Recall => Answer::Recall(this.guard.record_of(from)),
         Call::Report(report) => Answer::Report { full: this.guard.handle_report(from, report).await },

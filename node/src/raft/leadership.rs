@@ -58,6 +58,8 @@ pub(crate) struct Contact {
     heard: AtomicU64,
     /// The same for the end of the last [`GAP`].
     resumed: AtomicU64,
+    /// The last term whose leader has died or has named a successor.
+    given_up: AtomicU64,
     /// Peers whose connections broke, until [`Contact::broken`] returns them.
     broken: Mutex<BTreeSet<Uuid>>,
     breaks: Notify,
@@ -69,6 +71,7 @@ impl Contact {
             started: Instant::now(),
             heard: AtomicU64::new(0),
             resumed: AtomicU64::new(0),
+            given_up: AtomicU64::new(0),
             broken: Mutex::default(),
             breaks: Notify::new(),
         }
@@ -89,6 +92,16 @@ impl Contact {
     pub(crate) fn unbroken_for(&self) -> Option<Duration> {
         self.age().filter(|age| *age <= GAP)?;
         Some(self.started.elapsed().saturating_sub(Duration::from_micros(self.resumed.load(Ordering::Relaxed))))
+    }
+
+    /// Ends this node's lease on the leader of `term`, which has died or has named a successor.
+    pub(crate) fn give_up(&self, term: u64) {
+        self.given_up.fetch_max(term, Ordering::Relaxed);
+    }
+
+    /// Whether this node has given up the leader of `term`.
+    pub(crate) fn has_given_up(&self, term: u64) -> bool {
+        self.given_up.load(Ordering::Relaxed) == term
     }
 
     /// Notes that a connection from `peer` broke.

@@ -13,6 +13,7 @@
 //! folder is policy and adapters. [`Replication`] creates the parts and connects them; callers use the parts directly.
 
 mod campaign;
+mod check_quorum;
 mod compaction;
 mod death;
 mod engine;
@@ -23,6 +24,7 @@ pub(crate) mod fuzz;
 mod held;
 mod incoming;
 mod intake;
+mod leader_lease;
 mod leadership;
 mod leases;
 mod log_store;
@@ -138,7 +140,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether entries wait for space on the disk before they are applied.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 8],
+    tasks: [AbortOnDropHandle<()>; 9],
 }
 
 impl std::fmt::Debug for Replication {
@@ -179,6 +181,7 @@ impl Replication {
             snapshots: snapshots.clone(),
             begin: begin.clone(),
             refusals,
+            election_timeout: options.election_timeout,
         };
         let log_store = log_store::LogStore::new(storage.log().clone(), storage.state().clone());
         let waits_for_space = Arc::new(AtomicBool::new(false));
@@ -207,10 +210,11 @@ impl Replication {
             activity: activity_seen,
             disk: storage.disk(),
             full_disks: FullDisks::default(),
+            election_timeout: options.election_timeout,
             patience: options.patience(),
             lately: options.lately(),
         });
-        let transfer = Transfer { view: view.clone(), election_timeout: options.election_timeout };
+        let transfer = Transfer { view: view.clone() };
         let guard = rollback::Context {
             view: view.clone(),
             storage: storage.clone(),
@@ -256,6 +260,7 @@ impl Replication {
             tokio::spawn(compaction::run(raft, storage.clone(), snapshots.clone(), begin, options.compaction)),
             tokio::spawn(membership::controller::run(view.clone(), calls.clone())),
             tokio::spawn(eviction::run(transfer.clone())),
+            tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
             tokio::spawn(leases.clone().expire()),
         ];

@@ -37,6 +37,7 @@ pub(crate) struct Network {
     pub(super) snapshots: Progress,
     pub(super) begin: Begin,
     pub(super) refusals: Refusals,
+    pub(super) election_timeout: Duration,
 }
 
 impl Network {
@@ -67,8 +68,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    async fn call(&self, call: Call, option: &RPCOption) -> Result<Answer, RPCError<TypeConfig>> {
-        self.network.calls.call(self.target.0, call, option.soft_ttl()).await.map_err(|error| match error {
+    async fn call(&self, call: Call, timeout: Duration) -> Result<Answer, RPCError<TypeConfig>> {
+        self.network.calls.call(self.target.0, call, timeout).await.map_err(|error| match error {
             RpcError::Unsent(error) => unreachable(error),
             RpcError::Overloaded | RpcError::Lost(_) => RPCError::Network(NetworkError::new(&error)),
         })
@@ -78,10 +79,10 @@ impl Connection {
         &self,
         round: Round,
         call: Call,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let asked = Instant::now();
-        let answer = match self.call(call, option).await {
+        let answer = match self.call(call, timeout).await {
             Ok(Answer::Vote(answer)) => Ok(answer),
             Ok(other) => Err(unexpected(&other)),
             Err(error) => Err(error),
@@ -136,15 +137,16 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(Round::Vote, Call::Vote(request), &option).await
+        self.vote_call(Round::Vote, Call::Vote(request), option.soft_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(Round::PreVote, Call::PreVote(request), &option).await
+        // A pre-vote needs no sync, and a late answer would say nothing about the voter's lease now.
+        self.vote_call(Round::PreVote, Call::PreVote(request), self.network.election_timeout).await
     }
 }
 
@@ -154,7 +156,7 @@ impl NetTransferLeader<TypeConfig> for Connection {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.call(Call::Transfer(request), &option).await? {
+        match self.call(Call::Transfer(request), option.soft_ttl()).await? {
             Answer::Transfer(answer) => Ok(answer),
             other => Err(unexpected(&other)),
         }

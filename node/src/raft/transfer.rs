@@ -5,13 +5,13 @@
 //! A transfer cannot be cancelled. From `Trigger::transfer_leader` on, the leader takes no writes and sends no
 //! heartbeats, even if the successor never asks for votes (<https://github.com/databendlabs/openraft/issues/1747>,
 //! <https://github.com/databendlabs/openraft/issues/2088>). So this part names one voter after another, and in the end
-//! makes the leader step down, which lets the others elect. A transfer with a time-out would replace `pass_on` and
-//! `step_down`.
+//! makes the leader step down, which lets the others elect. A transfer with a time-out would replace `pass_on`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::election::SYNCS_PER_VOTE;
 use muster_cluster::swim::MemberState;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -33,7 +33,6 @@ const RETRY: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub(crate) struct Transfer {
     pub(super) view: Arc<ClusterView>,
-    pub(super) election_timeout: Duration,
 }
 
 fn stopped() -> AdminRefusal {
@@ -101,8 +100,8 @@ impl Transfer {
         Ok(to)
     }
 
-    /// Names one successor after another until a node leads, and returns that node. Each has half an election time-out
-    /// to bring its log to its disk. None is asked twice, because a slow one would begin anew each time.
+    /// Names one successor after another until a node leads, and returns that node. Each has the time of one
+    /// vote. None is asked twice, because a slow one would begin anew each time.
     async fn pass_on(self, first: Uuid, mut untried: BTreeSet<Uuid>) -> Result<Uuid, AdminRefusal> {
         let another = || self.view.other_leader(self.view.me());
         let Some((mut term, _)) = self.led().await? else {
@@ -116,7 +115,8 @@ impl Transfer {
             if let Some((led, _)) = self.led().await? {
                 term = led;
             }
-            if let Ok(leader) = timeout(self.election_timeout / 2, another()).await {
+            let vote_time = (self.view.election_timeout / 2).max(self.view.sync_time() * SYNCS_PER_VOTE);
+            if let Ok(leader) = timeout(vote_time, another()).await {
                 return leader.ok_or_else(stopped);
             }
             next = self.best_successor(&untried);
@@ -124,7 +124,8 @@ impl Transfer {
                 log::info!("the successor did not take over; handing over to {next} instead");
             }
         }
-        self.step_down(first, term).await?;
+        // A leader that has begun a transfer can do nothing else, and its read indices would keep the others from electing.
+        self.step_down(Some(first), term, "no node took the leadership over in time").await?;
         // This node may be elected again.
         match timeout(TRANSFER_TIMEOUT, another()).await {
             Ok(leader) => leader.ok_or_else(stopped),
@@ -143,17 +144,16 @@ impl Transfer {
         led.await.map_err(|_| stopped())
     }
 
-    /// Gives the leadership up without a successor. A leader that has begun a transfer can do nothing else, and its
-    /// answers to read-index requests would keep the others from electing.
+    /// Gives up the leadership of `term`, and logs the reason.
     ///
     /// The engine steps down only for a candidate of a later term, and ignores its lease for a candidate that the
-    /// leader has named. So this node votes for the successor, which may never have asked. No other node hears of that
-    /// vote.
-    async fn step_down(&self, successor: Uuid, term: u64) -> Result<(), AdminRefusal> {
+    /// leader has named. So this node votes for the successor, which may never have asked, or for an id that no node has.
+    pub(super) async fn step_down(&self, successor: Option<Uuid>, term: u64, why: &str) -> Result<(), AdminRefusal> {
         // A node that was elected anew meanwhile is a leader like any other.
         if let Some((_, last)) = self.led().await?.filter(|(led, _)| *led == term) {
-            log::warn!("no node took the leadership over in time: this node steps down, and an election follows");
-            let mut request = VoteRequest::new(Vote::new(term + 1, NodeId(successor)), last);
+            log::warn!("{why}: this node steps down");
+            let candidate = NodeId(successor.unwrap_or_default());
+            let mut request = VoteRequest::new(Vote::new(term + 1, candidate), last);
             request.leadership_transfer = true;
             self.view.raft.vote(request).await.map_err(|_| stopped())?;
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::election::Activity;
+use muster_cluster::election::{Activity, SYNCS_OF_SILENCE};
 use muster_cluster::swim::MemberState;
 use muster_ring::Layout;
 use openraft::async_runtime::WatchReceiver;
@@ -73,6 +73,8 @@ pub struct ClusterView {
     pub(super) activity: watch::Receiver<Activity>,
     pub(super) disk: watch::Receiver<DiskState>,
     pub(super) full_disks: FullDisks,
+    /// How long a voter waits for a silent leader.
+    pub(super) election_timeout: Duration,
     /// A leader that no majority has acknowledged for this long does not name itself, and takes no writes.
     pub(super) patience: Duration,
     /// A replica that acknowledged a heartbeat this recently is alive.
@@ -140,7 +142,7 @@ impl ClusterView {
         let leader = self.leadership.borrow().leader;
         leader.filter(|id| match *id == self.me {
             true => self.has_majority(),
-            false => self.contact.age().is_some_and(|age| age < self.lately),
+            false => self.contact.age().is_some_and(|age| self.is_within(age, self.lately)),
         })
     }
 
@@ -150,9 +152,25 @@ impl ClusterView {
         let since = self.leadership.borrow().since;
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
         // openraft counts only the acknowledgements of others, and a lone voter is a majority by itself.
-        since.elapsed() < self.patience
-            || acked.is_some_and(|acked| acked.elapsed() < self.patience)
+        self.is_within(since.elapsed(), self.patience)
+            || acked.is_some_and(|acked| self.is_within(acked.elapsed(), self.patience))
             || self.voters().len() == 1
+    }
+
+    /// Whether a peer's silence is shorter than `limit`, or than the syncs that may delay the peer.
+    pub(super) fn is_within(&self, silence: Duration, limit: Duration) -> bool {
+        silence < limit || silence < self.sync_time() * SYNCS_OF_SILENCE
+    }
+
+    /// How long a sync takes on this node. The disks of its peers are probably alike.
+    pub(super) fn sync_time(&self) -> Duration {
+        self.disk.borrow().sync_time
+    }
+
+    /// Whether these nodes are a majority of the voters.
+    pub(super) fn is_majority(&self, nodes: &BTreeSet<Uuid>) -> bool {
+        let electorates = self.membership(|stored| electorates(stored.membership()));
+        electorates.iter().all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
     }
 
     /// Whether this node leads and has a majority.

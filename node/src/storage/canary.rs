@@ -1,4 +1,4 @@
-//! Writes and syncs a few bytes again and again, so that the [monitor](super::disk) sees a disk that hangs.
+//! Writes and syncs a few bytes again and again, so that the [monitor](super::disk) sees a disk that is slow or hangs.
 //!
 //! A thread that waits for such a disk can report nothing, and a leader could go on sending heartbeats from memory.
 //!
@@ -73,14 +73,22 @@ impl Canary {
         let (own, monitor) = (shared.clone(), disk.clone());
         let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || {
             let mut missed = 0;
+            let mut took_before = Duration::ZERO;
             loop {
-                monitor.update(|measured| measured.writing_since = Some(Instant::now()));
+                let began = Instant::now();
+                monitor.update(|measured| measured.writing_since = Some(began));
                 match attempt() {
                     Ok(true) => missed = 0,
                     Ok(false) => missed += 1,
                     Err(error) => log::debug!("the canary cannot write: {error}"),
                 }
-                monitor.update(|measured| measured.writing_since = None);
+                let took = began.elapsed();
+                monitor.update(|measured| {
+                    measured.writing_since = None;
+                    // A single slow sync does not make a slow disk.
+                    measured.sync_time = took.min(took_before);
+                });
+                took_before = took;
                 if missed == CHECKS {
                     own.gone.notify_one();
                 }

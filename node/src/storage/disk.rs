@@ -48,6 +48,8 @@ pub struct DiskState {
     pub needed_bytes: u64,
     /// When the write in flight began.
     pub(crate) writing_since: Option<Instant>,
+    /// How long a sync takes at present, up to a second.
+    pub(crate) sync_time: Duration,
 }
 
 impl DiskState {
@@ -86,6 +88,8 @@ pub(super) struct Measured {
     pub(super) write_failed: bool,
     /// When the write in flight began.
     pub(super) writing_since: Option<Instant>,
+    /// How long a sync takes at present.
+    pub(super) sync_time: Duration,
 }
 
 impl Measured {
@@ -132,6 +136,7 @@ impl DiskMonitor {
             free_bytes: measured.free.unwrap_or(0),
             needed_bytes: measured.needed(),
             writing_since: measured.writing_since,
+            sync_time: measured.sync_time.min(STALLED),
         };
         // Published under the lock, so that an older state never replaces a newer one.
         if !self.state.send_if_modified(|published| std::mem::replace(published, state).space != state.space) {

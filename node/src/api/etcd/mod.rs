@@ -297,7 +297,7 @@ fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> 
     let ended = async move {
         let leaderless = async {
             while require_leader(&app).await.is_ok() {
-                sleep(LEADERLESS).await;
+                sleep(LEADERLESS / 2).await;
             }
         };
         tokio::select! {

@@ -12,7 +12,7 @@ use muster_cluster::world::disk::{self, Journal};
 
 use super::Shared;
 use super::spares::Spares;
-use super::writer::Writer;
+use super::writer::{Job, Writer};
 
 /// The longest write and sync, in milliseconds: a slow disk, so that much can happen meanwhile.
 const SLOWEST_SYNC: u64 = 8;
@@ -68,12 +68,32 @@ async fn run(mut writer: Writer) {
     loop {
         shared.work.task.notified().await;
         tokio::time::sleep(Duration::from_millis(world::random() % SLOWEST_SYNC)).await;
+        wait_for_slow_disk(&shared).await;
         let state = shared.state.lock();
         let idle = state.queue.is_empty() && !state.committed_changed && !state.closed;
         if !idle && !writer.turn(state) {
             return;
         }
     }
+}
+
+/// Waits once for each sync that the waiting jobs need, if the disk is slow.
+async fn wait_for_slow_disk(shared: &Shared) {
+    let delay = disk::sync_delay();
+    let mut syncs = 0;
+    while !delay.is_zero() && syncs < count_syncs(&shared.state.lock().queue) {
+        tokio::time::sleep(delay).await;
+        syncs += 1;
+    }
+    // On a real machine, the canary measures this.
+    shared.spares.disk.update(|measured| measured.sync_time = delay);
+}
+
+/// The syncs that these jobs need: one for all records, and two for each change of the control file.
+fn count_syncs(jobs: &[Job]) -> u32 {
+    let is_record = |job: &Job| matches!(job, Job::Append(..) | Job::Truncate(..));
+    let controls = jobs.iter().filter(|job| !is_record(job)).count() as u32;
+    u32::from(jobs.iter().any(is_record)) + 2 * controls
 }
 
 /// A power failure can strike during a write: waiting records are written in part, and not synced.

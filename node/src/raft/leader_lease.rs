@@ -1,0 +1,75 @@
+//! A voter's lease on its leader: while the voter hears the leader, it neither campaigns nor votes for another node
+//! (Ongaro's dissertation, section 4.2.3). The lease only keeps a working leader in place. No read relies on it.
+//!
+//! # Workaround for openraft 0.10.0-alpha.37
+//!
+//! openraft has such a lease, but gives a vote request up before one lease has passed. A voter syncs twice before it
+//! answers, so slow disks could elect no leader. We know of no upstream issue. A separate timeout for vote requests would
+//! make most of this file unnecessary.
+//!
+//! So the engine gets a long lease (`engine.rs`), and this file ends it when the real one is over.
+
+use openraft::Instant as _;
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+
+use super::tally::Round;
+use super::types::TypeConfig;
+use super::view::ClusterView;
+
+/// Answers a candidate.
+pub(super) async fn handle_vote(
+    view: &ClusterView,
+    round: Round,
+    request: VoteRequest<TypeConfig>,
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    // The lease does not hold against a successor that the leader has named.
+    if !request.leadership_transfer
+        && let Lease::Holds { refusal } = end_if_over(view).await?
+    {
+        return Ok(refusal);
+    }
+    match round {
+        Round::PreVote => view.raft.pre_vote(request).await,
+        Round::Vote => view.raft.vote(request).await,
+    }
+}
+
+/// Begins a pre-vote, unless the lease holds.
+pub(super) async fn campaign(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
+    match end_if_over(view).await? {
+        Lease::Holds { .. } => Ok(()),
+        Lease::Over => view.raft.trigger().elect(true).await,
+    }
+}
+
+enum Lease {
+    Holds { refusal: VoteResponse<TypeConfig> },
+    Over,
+}
+
+/// Ends the engine's lease if the leader is silent, dead, or handing over.
+async fn end_if_over(view: &ClusterView) -> Result<Lease, Fatal<TypeConfig>> {
+    let state = view
+        .raft
+        .with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified(), state.log_ids.last().copied()));
+    let (vote, received, last_entry) = state.await?;
+    let leader = vote.leader_id.voted_for;
+    if !vote.committed || leader.0 == view.me() {
+        return Ok(Lease::Over);
+    }
+    if let Some(since_answer) = view.contact.age()
+        && !view.contact.has_given_up(vote.leader_id.term)
+    {
+        // On a slow disk, a heartbeat is answered long after it was received. Both moments renew the lease.
+        let silence = received.map_or(since_answer, |received| received.elapsed().min(since_answer));
+        if view.is_within(silence, view.election_timeout) {
+            return Ok(Lease::Holds { refusal: VoteResponse::new(vote, last_entry, false) });
+        }
+    }
+    // The engine drops its lease when the leader asks for a transfer. This request names the leader as its own
+    // successor, so no node campaigns because of it.
+    let _: Result<_, _> =
+        view.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, last_entry)).await?;
+    Ok(Lease::Over)
+}
