@@ -9,6 +9,9 @@
 //! | long, or of a key with a TTL | is also written to the log | keeps its deadline |
 //!
 //! So no lease ends early, and frequent elections do not keep a long lease alive for ever.
+//!
+//! The time of all leases stands still while the cluster can take no renewals. The lessor recognises such an outage as a
+//! gap between two calls of [`Lessor::handle_contact`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -21,6 +24,10 @@ use super::LeaseId;
 const LONG: Duration = Duration::from_secs(300);
 /// Three hundred years, more than etcd allows. A longer time could overflow the clock.
 const LONGEST: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
+/// How often the caller of [`Lessor::handle_contact`] checks that the cluster works.
+pub const CONTACT_INTERVAL: Duration = Duration::from_millis(200);
+/// A longer gap between two contacts is an outage. It leaves 300 ms for a round trip to the voters.
+const MAX_GAP: Duration = Duration::from_millis(500);
 
 /// The deadlines of all leases.
 #[derive(Debug, Default)]
@@ -29,6 +36,8 @@ pub struct Lessor {
     by_deadline: BTreeSet<(Instant, LeaseId)>,
     /// The last term in which this node took over.
     term: Option<u64>,
+    /// When the cluster was last known to take renewals.
+    contact: Option<Instant>,
 }
 
 /// The time of one lease.
@@ -42,13 +51,23 @@ pub struct Timer {
     pub deadline: Instant,
     /// The stamp of the entry that granted or last renewed it, in milliseconds.
     stamp_ms: u64,
+    /// Whether an outage has moved the deadline since the last renewal.
+    was_postponed: bool,
 }
 
 impl Timer {
     /// Starts the time of a lease whose last entry in the log has this stamp.
     pub fn new(ttl: Duration, is_of_a_key: bool, stamp_ms: u64, now: Instant) -> Self {
         let ttl = ttl.min(LONGEST);
-        Self { ttl, is_logged: is_of_a_key || ttl >= LONG, deadline: now + ttl, stamp_ms }
+        Self { ttl, is_logged: is_of_a_key || ttl >= LONG, deadline: now + ttl, stamp_ms, was_postponed: false }
+    }
+
+    /// Gives back the time of an outage that ends now. A part of each further outage counts, so that an abandoned lease
+    /// also ends in a cluster that is always slow.
+    fn postpone(&mut self, outage: Duration, now: Instant) {
+        let credit = if self.was_postponed { outage - MAX_GAP } else { outage };
+        self.deadline = (self.deadline + credit).min(now + self.ttl);
+        self.was_postponed = true;
     }
 }
 
@@ -63,6 +82,20 @@ impl Lessor {
             self.by_deadline.remove(&(old.deadline, id));
         }
         self.by_deadline.extend(timer.map(|timer| (timer.deadline, id)));
+    }
+
+    /// Notes that the cluster takes renewals now. Call it before any decision about a lease.
+    pub fn handle_contact(&mut self, now: Instant) {
+        let Some(last) = self.contact.replace(now) else { return };
+        let gap = now - last;
+        if gap <= MAX_GAP {
+            return;
+        }
+        // A lease that was due before the outage stays due, because its expiry may be in the log.
+        for timer in self.timers.values_mut().filter(|timer| timer.deadline > last) {
+            timer.postpone(gap, now);
+        }
+        self.sort();
     }
 
     /// Takes over as the leader of a term, unless it has done so already. `stamp_ms` is the last applied stamp.
@@ -80,6 +113,10 @@ impl Lessor {
                 false => now + timer.ttl,
             };
         }
+        self.sort();
+    }
+
+    fn sort(&mut self) {
         self.by_deadline = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
     }
 
@@ -90,7 +127,8 @@ impl Lessor {
 
     /// Starts the time of a lease again. After its deadline that is too late, because its expiry may be in the log.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Timer> {
-        let timer = self.running(id, now).map(|timer| Timer { deadline: now + timer.ttl, ..timer })?;
+        let timer =
+            self.running(id, now).map(|timer| Timer { deadline: now + timer.ttl, was_postponed: false, ..timer })?;
         self.set(id, Some(timer));
         Some(timer)
     }
@@ -135,6 +173,7 @@ mod tests {
                 [">", kind @ ("grant" | "ttl"), id, ttl] => {
                     lessor.set(id.parse().unwrap(), Some(Timer::new(seconds(ttl), kind == "ttl", stamp_ms, now)));
                 }
+                [">", "contact"] => lessor.handle_contact(now),
                 [">", "end", id] => lessor.set(id.parse().unwrap(), None),
                 [">", "lead", term] => lessor.lead(term.parse().unwrap(), stamp_ms, now),
                 [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {

@@ -5,11 +5,12 @@
 //! - A majority confirms the leader after a renewal has arrived. So any later leader takes over after that, and starts
 //!   the lease's time again.
 //! - An expiry names its term, and has no effect in an entry of another one. It is never forwarded.
+//! - A majority confirms the leader before each expiry too, and the time without such confirmations does not count. So
+//!   the log never has an expiry that was decided while renewals could not succeed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_client::api::lease::MIN_TTL;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,11 +18,13 @@ use super::proposer::Proposer;
 use super::read_index::{ReadIndex, call_leader};
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Refusal};
+use crate::kv::lessor::{CONTACT_INTERVAL, Lessor};
 use crate::kv::{ClusterOperation, LeaseId, Outcome};
-use crate::storage::state::{Progress, State};
+use crate::storage::Position;
+use crate::storage::state::State;
 
 /// The shortest pause between two expiries, so that leases share an entry. A lease ends up to this much late.
-const LOOK: Duration = Duration::from_millis(100);
+const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// Leases that one entry ends. Other writes wait while it is applied: with 500, their 99th percentile exceeded 100 ms.
 const AT_ONCE: usize = 200;
 /// While there are leases, the leader proposes an expiry every 10 s, even an empty one. Its stamp tells a node that
@@ -72,14 +75,11 @@ impl Leases {
 
     /// The same, but only if this node leads.
     pub(super) async fn answer(&self, LeaseCall { id, renew }: LeaseCall) -> Result<Option<LeaseTime>, Refusal> {
-        let (index, mut progress) = (self.reads.confirm_here().await?, self.state.progress());
-        let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index));
-        let applied = timeout(ATTEMPT, applied).await.ok().and_then(|applied| Some(*applied.ok()?));
-        applied.and_then(|applied| self.lead(applied)).ok_or(Refusal::NotLeader(None))?;
-        let (timer, now) = {
-            let (mut lessor, now) = (self.state.lessor(), Instant::now());
-            (if renew { lessor.renew(id, now) } else { lessor.running(id, now) }, now)
+        let decide = |lessor: &mut Lessor, now, _| {
+            let timer = if renew { lessor.renew(id, now) } else { lessor.running(id, now) };
+            (timer, now)
         };
+        let (timer, now) = self.decide_as_leader(decide).await?;
         if renew && timer.is_some_and(|timer| timer.is_logged) {
             let outcomes = self.proposer.propose_here(vec![ClusterOperation::Renew(id).into()], now + ATTEMPT).await?;
             if outcomes != [Outcome::Configured] {
@@ -89,43 +89,62 @@ impl Leases {
         Ok(timer.map(|timer| LeaseTime { ttl: timer.ttl, remaining: timer.deadline - now }))
     }
 
-    /// If this node leads and has applied all entries of earlier leaders, it takes over the leases. Then it returns its
-    /// term and the last applied index.
-    fn lead(&self, progress: Progress) -> Option<(u64, u64)> {
-        let (leadership, applied) = (*self.view.leadership.borrow(), progress.applied?);
-        (leadership.leader == Some(self.view.me()) && applied.term == leadership.term).then(|| {
-            self.state.lessor().lead(applied.term, progress.stamp_ms, Instant::now());
-            (applied.term, applied.index)
-        })
+    /// Has a majority confirm this leader, and then calls `decide` with the time and the last applied entry. That entry
+    /// is of this leader's term, so the lessor knows all that earlier leaders did.
+    async fn decide_as_leader<T>(
+        &self,
+        decide: impl FnOnce(&mut Lessor, Instant, Position) -> T,
+    ) -> Result<T, Refusal> {
+        let index = self.reads.confirm_here().await?;
+        let mut progress = self.state.progress();
+        let caught_up = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index));
+        let progress = match timeout(ATTEMPT, caught_up).await {
+            Ok(Ok(progress)) => *progress,
+            Ok(Err(_)) | Err(_) => return Err(Refusal::NotLeader(None)),
+        };
+        let leadership = *self.view.leadership.borrow();
+        let is_own = |entry: &Position| leadership.leader == Some(self.view.me()) && entry.term == leadership.term;
+        let applied = progress.applied.filter(is_own).ok_or(Refusal::NotLeader(None))?;
+        let mut lessor = self.state.lessor();
+        let now = Instant::now();
+        lessor.handle_contact(now);
+        lessor.lead(applied.term, progress.stamp_ms, now);
+        Ok(decide(&mut lessor, now, applied))
     }
 
-    /// Ends the leases that are due while this node leads. Runs until it is dropped.
-    pub(super) async fn expire(self) {
-        let (mut leadership, progress, mut stamped) = (self.view.leadership(), self.state.progress(), Instant::now());
-        while leadership.wait_for(|now| now.leader == Some(self.view.me())).await.is_ok() {
-            let (applied, now) = (*progress.borrow(), Instant::now());
-            let leads = self.lead(applied);
-            let due = leads.and_then(|(term, seen)| {
-                let lessor = self.state.lessor();
-                let leases = Vec::from_iter(lessor.due(now).take(AT_ONCE));
-                (!leases.is_empty() || (lessor.count() > 0 && now - stamped >= STAMP)).then_some((term, seen, leases))
-            });
-            let mut has_more = false;
-            if let Some((term, seen, leases)) = due {
-                stamped = now;
-                let (is_full, expire) = (leases.len() == AT_ONCE, ClusterOperation::Expire { term, seen, leases });
-                has_more =
-                    self.proposer.propose_here(vec![expire.into()], Instant::now() + ATTEMPT).await.is_ok() && is_full;
-            }
-            if !has_more {
-                // A lease that is granted meanwhile does not end sooner than `MIN_TTL`.
-                let first = self.state.lessor().first_deadline().map_or(MIN_TTL, |first| first - Instant::now());
-                let pause = if leads.is_some() { first.clamp(LOOK, MIN_TTL) } else { LOOK };
-                tokio::select! {
-                    () = sleep(pause) => {}
-                    Ok(()) = leadership.changed() => {}
+    /// Keeps the time of the leases, and ends those that are due while this node leads. Runs until it is dropped.
+    pub(super) async fn run(self) {
+        let mut stamped = Instant::now();
+        loop {
+            let has_leases = self.state.lessor().count() > 0;
+            let pause = match self.view.leader() {
+                Some(leader) if leader == self.view.me() && has_leases => {
+                    self.expire(&mut stamped).await.unwrap_or(MIN_PAUSE)
                 }
-            }
+                Some(_) => {
+                    self.state.lessor().handle_contact(Instant::now());
+                    CONTACT_INTERVAL
+                }
+                None => CONTACT_INTERVAL,
+            };
+            sleep(pause).await;
         }
+    }
+
+    /// Proposes one expiry if one is due, and returns the pause before the next. `stamped` is the time of the last one.
+    async fn expire(&self, stamped: &mut Instant) -> Result<Duration, Refusal> {
+        let due = |lessor: &mut Lessor, now, applied| (Vec::from_iter(lessor.due(now).take(AT_ONCE)), applied);
+        let (leases, applied) = self.decide_as_leader(due).await?;
+        let has_more = leases.len() == AT_ONCE;
+        if !leases.is_empty() || stamped.elapsed() >= STAMP {
+            *stamped = Instant::now();
+            let expire = ClusterOperation::Expire { term: applied.term, seen: applied.index, leases };
+            self.proposer.propose_here(vec![expire.into()], Instant::now() + ATTEMPT).await?;
+        }
+        Ok(match self.state.lessor().first_deadline() {
+            _ if has_more => Duration::ZERO,
+            Some(first) => (first - Instant::now()).clamp(MIN_PAUSE, CONTACT_INTERVAL),
+            None => CONTACT_INTERVAL,
+        })
     }
 }

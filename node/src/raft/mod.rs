@@ -262,7 +262,7 @@ impl Replication {
             tokio::spawn(eviction::run(transfer.clone())),
             tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
-            tokio::spawn(leases.clone().expire()),
+            tokio::spawn(leases.clone().run()),
         ];
         Ok(Arc::new(Self {
             view,
