@@ -138,11 +138,12 @@ impl Client {
         // A server without a cluster cannot list members, and that is no failure.
         let Some(answer) = answer.ok().filter(|answer| answer.status.is_success()) else { return };
         let Ok(members) = answer.json::<Members>(false) else { return };
-        let is_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
+        // A node without a leader may be cut off from members that this client reaches.
+        let may_be_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect) || members.leader.is_none();
         let listed: Vec<(Uuid, Endpoint)> = members
             .members
             .iter()
-            .filter(|member| is_up(member.state) && !unspecified(&member.http))
+            .filter(|member| may_be_up(member.state) && !unspecified(&member.http))
             .filter_map(|member| Some((member.id, self.shared.transport.endpoint(&member.http).ok()?)))
             .collect();
         // A node that is cut off takes healthy nodes for dead, and one that has just started knows none yet.

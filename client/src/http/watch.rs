@@ -19,10 +19,10 @@ use crate::api::quantity::Span;
 use crate::api::watch::{Event, Progress};
 use crate::api::{ErrorBody, Key};
 
-/// The node reports its progress every 2 s, so that the client notices when it is gone.
-const PROGRESS: Duration = Duration::from_secs(2);
-/// A node that was silent for three of these times counts as gone.
-const SILENCE: Duration = PROGRESS.saturating_mul(3);
+/// The node reports its progress every second, so that the client notices when the node is gone or has no leader.
+const PROGRESS: Duration = Duration::from_secs(1);
+/// A node that was silent for this long counts as gone.
+const SILENCE: Duration = Duration::from_secs(6);
 /// The pause before the client connects again.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -176,6 +176,7 @@ impl Source {
                 Err(why) => {
                     log::info!("the watch leaves {}: {why}", connection.endpoint);
                     self.client.routes().failed(&connection.endpoint, Instant::now(), rand::random());
+                    self.client.rediscover_soon();
                     sleep(PAUSE).await;
                 }
             }
