@@ -23,6 +23,7 @@ mod memory;
 mod old_disks;
 mod outage;
 mod overload;
+mod own_writes;
 mod packets;
 mod partition;
 mod recovery;

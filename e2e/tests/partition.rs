@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
+use muster_client::Client;
 use muster_e2e::cli::muster_on;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
@@ -70,6 +72,28 @@ async fn a_leader_without_a_majority_refuses_writes() {
     // The leader had appended some of them. When it heard of its successor, it asked that node what became of them.
     assert_eq!(doomed.not_acked().count(), 0, "{}", doomed.counts());
     assert!(!there.contains_key("minority"), "the refused write is absent");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_leaves_a_minority_with_the_leader() {
+    let Some(net) = needs("root and network namespaces", Net::new(5)) else { return };
+    let mut cluster = net.cluster().await;
+    let leader = cluster.leader().await;
+    let [follower, majority @ ..] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
+    let client = Client::builder().endpoints([cluster.endpoint(follower)]).build().unwrap();
+    let mut watch = client.watch_key("key").started().await.unwrap();
+    for other in majority {
+        net.part(leader, other);
+        net.part(follower, other);
+    }
+    let successor = cluster.leader_among(&majority).await;
+    let written = cluster.http.put(cluster.nodes[successor].url("/kv/key"), "value").ok().await;
+
+    let event = tokio::time::timeout(SOON, watch.try_next()).await.expect("the watch stays with the minority");
+    assert_eq!(event.unwrap().unwrap().revision(), written.revision());
+    let follower = &cluster.nodes[follower];
+    cluster.http.get(follower.url("/readyz")).expect(503).await;
+    assert_eq!(follower.metric(&cluster.http, "muster_has_leader").await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,10 +87,12 @@ impl ActiveFault {
                 let (before, now) = (before.identity?, now.identity?);
                 (before != now).then(|| format!("was {before}, is {now}"))
             }),
-            Fault::Pause | Fault::PauseAll => each(&|before, now| {
+            Fault::Pause | Fault::PauseAll | Fault::LostMajority => each(&|before, now| {
                 (now.slept > before.slept).then(|| format!("was paused for {} ms", now.slept - before.slept))
             }),
-            Fault::CutOff | Fault::Halves | Fault::OneWay | Fault::Ring => count(packets.cut, "dropped"),
+            Fault::CutOff | Fault::Halves | Fault::LeaderInMinority | Fault::OneWay | Fault::Ring => {
+                count(packets.cut, "dropped")
+            }
             Fault::GossipCut => count(packets.datagrams_cut, "of gossip dropped"),
             Fault::StreamsCut => count(packets.streams_cut, "of streams dropped"),
             Fault::Lossy => count(packets.lost, "lost"),

@@ -24,6 +24,10 @@ pub enum Fault {
     CutOff,
     /// Splits the machines into two random groups.
     Halves,
+    /// Pauses so many followers that the leader has no majority.
+    LostMajority,
+    /// Cuts the leader and the largest possible minority off from the other machines.
+    LeaderInMinority,
     /// Drops all packets to a machine, or all packets from it.
     OneWay,
     /// Connects each machine with two neighbours only.
@@ -47,7 +51,7 @@ pub enum Fault {
 }
 
 /// All kinds.
-pub const ALL: [Fault; 18] = [
+pub const ALL: [Fault; 20] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::PowerOff,
@@ -56,6 +60,8 @@ pub const ALL: [Fault; 18] = [
     Fault::PauseAll,
     Fault::CutOff,
     Fault::Halves,
+    Fault::LostMajority,
+    Fault::LeaderInMinority,
     Fault::OneWay,
     Fault::Ring,
     Fault::Lossy,
@@ -93,6 +99,12 @@ impl Fault {
     /// Whether the fault has an effect with this number of nodes. In a ring of three, all machines are neighbours.
     pub fn suits(self, count: usize) -> bool {
         self != Self::Ring || count > 3
+    }
+
+    /// Whether the fault needs a complete cluster without another fault. Acknowledged writes survive the loss of one
+    /// disk, but not always of two. And a minority is certain only if all nodes vote.
+    pub fn comes_alone(self) -> bool {
+        matches!(self, Self::WipedDisk | Self::LostMajority | Self::LeaderInMinority)
     }
 
     /// Begins the fault.
@@ -143,6 +155,18 @@ impl Fault {
                 });
                 group
             }
+            Self::LostMajority => {
+                let minority = leader_with_minority(cluster);
+                let others: Vec<usize> = all.into_iter().filter(|node| !minority.contains(node)).collect();
+                others.iter().for_each(|&node| cluster.sim.pause(node));
+                others
+            }
+            Self::LeaderInMinority => {
+                let minority = leader_with_minority(cluster);
+                let crosses = |from, to| minority.contains(&from) != minority.contains(&to);
+                change_links(cluster, &crosses, &|link| link.cut = true);
+                minority
+            }
             Self::Ring => {
                 let are_neighbours = |a: usize, b: usize| (a + 1) % count == b || (b + 1) % count == a;
                 change_links(cluster, &|from, to| !are_neighbours(from, to), &|link| link.cut = true);
@@ -191,6 +215,15 @@ impl ActiveFault {
         }
     }
 
+    /// The nodes that the fault leaves with the leader and without a majority, if it is of that kind.
+    pub fn minority(&self, count: usize) -> Option<Vec<usize>> {
+        match self.fault {
+            Fault::LostMajority => Some((0..count).filter(|node| !self.on.contains(node)).collect()),
+            Fault::LeaderInMinority => Some(self.on.clone()),
+            _ => None,
+        }
+    }
+
     /// The names of the affected nodes.
     pub fn names(&self) -> String {
         self.on.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" ")
@@ -214,6 +247,12 @@ pub fn repair(cluster: &mut Cluster) {
 fn victim(cluster: &mut Cluster) -> usize {
     let (any, prefers_leader) = (cluster.sim.draw(0..cluster.count()), cluster.sim.draw(0..2) == 0);
     cluster.leader().filter(|_| prefers_leader).unwrap_or(any)
+}
+
+/// The leader, and as many other nodes as a minority can have.
+fn leader_with_minority(cluster: &Cluster) -> Vec<usize> {
+    let leader = cluster.leader().unwrap_or(0);
+    (0..cluster.count() / 2).map(|offset| (leader + offset) % cluster.count()).collect()
 }
 
 fn stop(cluster: &mut Cluster, nodes: &[usize], power_fails: bool) -> Vec<usize> {

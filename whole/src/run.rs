@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_e2e::judges::minority::NOTICED_WITHIN;
 use muster_e2e::judges::{self, Violation};
 use muster_e2e::torture::client::Control as ClientControl;
 use muster_e2e::torture::coordination;
 use muster_e2e::torture::operation::{Call, Condition, Freshness, Seen};
-use muster_e2e::torture::record::{Copy, Injection, Record};
+use muster_e2e::torture::record::{Copy, Injection, Minority, Record};
 use muster_e2e::torture::script::{Executor, Script};
 use muster_ring::Step;
 use muster_world::Millis;
 
 use crate::client::Worker;
 use crate::cluster::Cluster;
-use crate::faults::{ALL, Fault, isolate, repair};
+use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
 use crate::scene::spawn;
@@ -31,6 +32,8 @@ const EQUAL_LIMIT: Millis = 60_000;
 const LAST_OPERATIONS: Millis = 10_000;
 /// How long clients write to two clusters after a wrong recovery.
 const TWO_CLUSTERS: Millis = 4_000;
+/// More than a packet takes on a good network.
+const IN_TRANSIT: Millis = 10;
 /// The number of attempts to list the keys of the nodes.
 const LIST_ATTEMPTS: usize = 4;
 
@@ -316,14 +319,15 @@ impl Run {
         if faults.contains(&Fault::PowerOff) && fills(&self.cluster) && self.cluster.sim.draw(0..2) == 0 {
             first = Fault::PowerOff;
         }
+        if first.comes_alone() {
+            self.wait_until_complete("the earlier faults")?;
+        }
         if first == Fault::WipedDisk {
             // Until then, a disk that was wiped earlier still counts as an owner.
-            self.wait_until_complete("the earlier faults")?;
             self.wait_until_at_rest()?;
         }
         let second = (self.cluster.sim.draw(0..3) == 0).then(|| draw(&mut self.cluster));
-        // Acknowledged writes survive the loss of one disk, but not always of two.
-        let second = second.filter(|second| *second != Fault::WipedDisk && first != Fault::WipedDisk);
+        let second = second.filter(|second| !first.comes_alone() && !second.comes_alone());
         let began = self.cluster.recorder.now();
         let mut active = Vec::new();
         for fault in [Some(first), second].into_iter().flatten() {
@@ -336,10 +340,7 @@ impl Run {
                 self.ring.send(&mut self.cluster);
             }
             self.log(format!("{fault:?} begins on {}", begun.names()));
-            for since in 0..self.cluster.sim.draw(100..3_000) {
-                begun.step(&mut self.cluster, since);
-                self.cluster.step()?;
-            }
+            self.hold(&begun)?;
             active.push(begun);
         }
         self.ring.note_end(&active[0]);
@@ -369,6 +370,28 @@ impl Run {
         if first == Fault::WipedDisk {
             self.wait_until_complete("a wiped disk")?;
         }
+        Ok(())
+    }
+
+    /// Lets a fault last. A minority lasts until its nodes must have noticed it, and then they are asked.
+    fn hold(&mut self, active: &ActiveFault) -> Result<(), String> {
+        let Some(minority) = active.minority(self.cluster.count()) else {
+            for since in 0..self.cluster.sim.draw(100..3_000) {
+                active.step(&mut self.cluster, since);
+                self.cluster.step()?;
+            }
+            return Ok(());
+        };
+        // Answers of the majority may still be under way.
+        self.run_for(IN_TRANSIT)?;
+        let began = self.cluster.recorder.now();
+        self.run_for(NOTICED_WITHIN.as_millis() as Millis + 1)?;
+        let ended = self.cluster.recorder.now();
+        let has_leader = |node: &usize| self.cluster.look(*node, |it| it.view.leader()).flatten().is_some();
+        let claims = minority.into_iter().filter(has_leader).map(|node| (ended, format!("n{node} names a leader")));
+        let is_outage = active.fault == Fault::LostMajority;
+        let minority = Minority { began, ended, is_outage, claims: claims.collect() };
+        self.cluster.recorder.with(|record| record.minorities.push(minority));
         Ok(())
     }
 

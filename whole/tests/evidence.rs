@@ -11,11 +11,13 @@ const LIMIT: Millis = 60_000;
 const DURATION: Millis = 1_500;
 
 /// Faults that have no effect if they last no time.
-const NEED_TIME: [Fault; 12] = [
+const NEED_TIME: [Fault; 14] = [
     Fault::Pause,
     Fault::PauseAll,
     Fault::CutOff,
     Fault::Halves,
+    Fault::LostMajority,
+    Fault::LeaderInMinority,
     Fault::OneWay,
     Fault::Ring,
     Fault::Lossy,

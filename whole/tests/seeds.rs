@@ -48,6 +48,14 @@ fn acknowledged_writes_are_never_lost() {
 }
 
 #[test]
+fn five_voters_keep_their_promises_without_a_majority() {
+    let plan = Plan { seed: 2, faults: vec![Fault::LostMajority, Fault::LeaderInMinority], control: None };
+    let minorities = run_without_violation(&plan).record.minorities;
+    let kinds = BTreeSet::from_iter(minorities.iter().map(|minority| minority.is_outage));
+    assert_eq!(kinds.len(), 2, "the run must have both faults");
+}
+
+#[test]
 fn runs_meet_the_faults_of_the_ring() {
     use Situation::{BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete};
     let mut missing = BTreeSet::from([BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete]);

@@ -35,6 +35,7 @@ mod kill;
 mod kill_all;
 mod long_cut;
 mod lossy;
+mod lost_majority;
 mod minority;
 mod narrow;
 mod new_address;
@@ -156,7 +157,7 @@ const fn by_clock(name: &'static str, inject: Inject) -> Fault {
 pub const MINORITY: Fault = fault("minority", 3, minority::inject);
 
 /// All faults.
-pub const FAULTS: [Fault; 62] = [
+pub const FAULTS: [Fault; 64] = [
     fault("kill", 3, kill::inject),
     fault("kill-all", 1, kill_all::inject),
     fault("pause", 3, pause::inject),
@@ -166,6 +167,8 @@ pub const FAULTS: [Fault; 62] = [
     fault("cut-off", 3, cut_off::inject),
     fault("alone", 3, alone::inject),
     fault("halves", 3, halves::inject),
+    fault("lost-majority", 3, lost_majority::inject_pause),
+    fault("leader-in-minority", 5, lost_majority::inject_partition),
     fault("one-way", 3, one_way::inject),
     fault("bridge", 3, bridge::inject),
     fault("ring", 4, ring::inject),

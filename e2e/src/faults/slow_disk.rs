@@ -1,5 +1,5 @@
-//! Every sync of a disk takes 20 to 200 ms longer. Or every sync of all disks takes 20 to 80 ms longer, and then the
-//! leader is killed. Evidence: the disks count the slow syncs.
+//! Every sync of one disk takes 20 to 200 ms longer. Or that happens to all disks, and then the leader is killed.
+//! Evidence: the disks count the slow syncs.
 
 use std::time::Duration;
 
@@ -12,9 +12,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let all = world.chance.random_bool(0.5);
         let victims = if all { world.all() } else { vec![world.victim().await?] };
-        // A vote needs two syncs. With the default election timeout, the answer must arrive within 200 ms.
-        let most = if all { 80 } else { 200 };
-        let slow = Duration::from_millis(world.chance.random_range(20..most));
+        let slow = Duration::from_millis(world.chance.random_range(20..200));
         let slowed = |world: &World| world.disks.iter().map(|disk| disk.fault_counts().slowed).sum::<u64>();
         let before = slowed(world);
         for &victim in &victims {

@@ -1,5 +1,6 @@
 //! A lease must live for its whole time after each request that granted or renewed it, and so must a key with a TTL.
-//! Without further renewals, its key must be deleted soon after that.
+//! Without further renewals, its key must be deleted soon after that. An outage of the cluster does not count
+//! against a lease, because its client could not renew it.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,14 @@ pub(super) fn lease_of(done: &Exchange) -> Option<(LeaseId, bool)> {
         (Ask::Attach(_, id), _) => id.map(|id| (id, false)),
         _ => None,
     }
+}
+
+/// The earliest end of a lease whose time began after `started`.
+fn deadline(record: &Record, started: Micros) -> Micros {
+    let usual = started + LIFE;
+    let mut outages = record.minorities.iter().filter(|minority| minority.is_outage);
+    let interrupting = outages.find(|outage| (started..usual).contains(&outage.began));
+    usual + interrupting.map_or(0, |outage| outage.ended - outage.began)
 }
 
 /// Returns the violations in a record.
@@ -62,10 +71,11 @@ pub fn judge(record: &Record) -> Vec<String> {
         let refused =
             uses.iter().filter(|done| done.reply == Reply::Gone && done.began > started).map(|done| done.ended);
         let seen = deleted.get(key.as_str()).copied();
+        let earliest_end = if lease_of(done).is_some() { deadline(record, started) } else { started + LIFE };
         if let Some(ended) = refused.chain(seen.filter(|at| !is_released(*at))).min()
-            && ended < started + LIFE
+            && ended < earliest_end
         {
-            wrong.push(format!("the lease of {key} had ended at {ended}, although its time began after {started}"));
+            wrong.push(format!("the lease of {key} had ended at {ended}, although it had time until {earliest_end}"));
         }
         // Each fault may start its time again.
         let last = uses.iter().map(|done| done.ended).max().unwrap_or(0);
@@ -86,7 +96,7 @@ pub fn judge(record: &Record) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::judges::story::CoordinationStory;
-    use crate::torture::record::Injection;
+    use crate::torture::record::{Injection, Minority};
 
     fn id() -> LeaseId {
         "1".parse().unwrap()
@@ -111,6 +121,22 @@ mod tests {
         assert_eq!(deleted(renewed(Reply::Gone), 3), 1, "a renewal in time was refused");
         let with_ttl = || CoordinationStory::default().asked(5, Ask::Attach("_l/a".into(), None), Reply::Done);
         assert_eq!([deleted(with_ttl(), 6), deleted(with_ttl(), 7)], [1, 0]);
+    }
+
+    #[test]
+    fn an_end_because_of_an_outage_is_found() {
+        let interrupted = |is_outage| {
+            let mut story = renewed(Reply::Done);
+            story.record.minorities.push(Minority {
+                began: 2_000_000,
+                ended: 6_000_000,
+                is_outage,
+                claims: Vec::new(),
+            });
+            story
+        };
+        assert_eq!([deleted(interrupted(true), 6), deleted(interrupted(true), 7)], [1, 0]);
+        assert_eq!(deleted(interrupted(false), 6), 0, "the majority could take renewals");
     }
 
     #[test]

@@ -10,13 +10,15 @@
 //! | [`once`] | a repeated write is applied once |
 //! | [`stale`] | a read is no older than the answer says |
 //! | [`session`] | a user of the client library reads its own writes and never goes back in time |
+//! | [`own_writes`] | a node reads the writes that it has acknowledged |
+//! | [`minority`] | a node without a majority says so within 5 s |
 //! | [`leaders`] | a term has one leader |
 //! | [`replicas`] | all nodes have the same data at the end |
 //! | [`live`] | writes resume after a fault |
 //! | [`failures`] | no answer reports a failed node, unless its disk is faulty |
 //! | [`watches`] | a watch delivers each event once and in order, and its progress is never ahead of its events |
 //! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
-//! | [`leases`] | a lease never ends early, and ends in time |
+//! | [`leases`] | a lease never ends early, gets the time of an outage back, and ends in time |
 //! | [`locks`] | a lock has one holder at a time, and tokens grow |
 //! | [`abandoned`] | a call for a lock that gives up leaves no key behind, and releases no lock |
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
@@ -36,8 +38,10 @@ pub mod leases;
 pub mod linearizable;
 pub mod live;
 pub mod locks;
+pub mod minority;
 pub mod once;
 pub mod order;
+pub mod own_writes;
 pub mod replicas;
 mod search;
 pub mod serializable;
@@ -73,7 +77,7 @@ impl fmt::Display for Violation {
 pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All judges.
-pub const JUDGES: [Judge; 20] = [
+pub const JUDGES: [Judge; 22] = [
     ("linearizable", linearizable::judge),
     ("order", order::judge),
     ("cut", cut::judge),
@@ -81,6 +85,8 @@ pub const JUDGES: [Judge; 20] = [
     ("once", once::judge),
     ("stale", stale::judge),
     ("session", session::judge),
+    ("own writes", own_writes::judge),
+    ("minority", minority::judge),
     ("leaders", leaders::judge),
     ("replicas", replicas::judge),
     ("live", live::judge),

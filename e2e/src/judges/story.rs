@@ -33,6 +33,12 @@ impl Story {
         self
     }
 
+    /// Sends the last operation to this node.
+    pub(super) fn through(mut self, node: usize) -> Self {
+        self.record.operations.last_mut().unwrap().node = Some(node);
+        self
+    }
+
     /// Gives the last operation this idempotency key.
     pub(super) fn again(mut self, name: &str) -> Self {
         match &mut self.record.operations.last_mut().unwrap().call {

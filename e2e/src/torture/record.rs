@@ -30,6 +30,21 @@ pub struct Record {
     pub standings: Vec<Standing>,
     /// Faults.
     pub injections: Vec<Injection>,
+    /// The times in which a fault left the leader with a minority.
+    pub minorities: Vec<Minority>,
+}
+
+/// A time in which the leader and the nodes beside it certainly had no majority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Minority {
+    /// Its beginning.
+    pub began: Micros,
+    /// Its end.
+    pub ended: Micros,
+    /// Whether the other nodes had no majority either.
+    pub is_outage: bool,
+    /// When these nodes claimed to have a leader, and how.
+    pub claims: Vec<(Micros, String)>,
 }
 
 /// A node's report that it leads.
@@ -159,6 +174,9 @@ impl Record {
         for line in self.injections.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
+        for line in self.minorities.iter().map(serde_json::to_string) {
+            writeln!(file, "{}", line?)?;
+        }
         for line in self.copies.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
@@ -186,6 +204,7 @@ impl Record {
                 Line::Injection(injection) => record.injections.push(injection),
                 Line::LeaderReport(leader_report) => record.leader_reports.push(leader_report),
                 Line::Coordination(coordination) => record.coordination = coordination,
+                Line::Minority(minority) => record.minorities.push(minority),
                 Line::Copy(copy) => record.copies.push(copy),
                 Line::Standing(standing) => record.standings.push(standing),
             }
@@ -200,6 +219,7 @@ enum Line {
     Operation(Operation),
     Injection(Injection),
     LeaderReport(LeaderReport),
+    Minority(Minority),
     Copy(Copy),
     Standing(Standing),
     Coordination(Coordination),

@@ -188,6 +188,10 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
     served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
     violations.extend(judges::judge(&record));
+    if plan.from.is_some() {
+        // Nodes of 3.3 do not read their own writes.
+        violations.retain(|violation| violation.judge != "own writes");
+    }
     Ok(Report { record, violations, logs })
 }
 

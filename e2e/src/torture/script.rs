@@ -37,6 +37,8 @@ pub struct Script {
 pub enum Action {
     /// A single request.
     Once(Call),
+    /// A write, and at once a local read of its key through the same node.
+    ReadBack(Call),
     /// A write with an idempotency key, repeated after this many microseconds whether it was answered or not.
     Twice(Call, Micros),
 }
@@ -67,6 +69,11 @@ impl Script {
                 Action::Once(call) => {
                     let seen = executor.perform(&call, 0).await;
                     self.saw(&call, &seen);
+                }
+                Action::ReadBack(call) => {
+                    executor.perform(&call, 0).await;
+                    let key = call.key().unwrap_or_default().to_owned();
+                    executor.perform(&Call::Get { key, freshness: Freshness::Local }, 0).await;
                 }
                 Action::Twice(call, pause) => {
                     let elsewhere = self.below(executor.nodes().max(1));
@@ -120,7 +127,7 @@ impl Script {
                 let more = if n.is_multiple_of(SELDOM) { LONG } else { 0 };
                 let more = (0..more).map(|_| char::from(self.chance.random_range(b' '..=b'~')));
                 let value = value.chars().chain(more).collect();
-                Action::Once(Call::Put { key: own, value, condition: Condition::Always, again: None })
+                Action::ReadBack(Call::Put { key: own, value, condition: Condition::Always, again: None })
             }
             61..66 => Action::Once(Call::Get { key: own, freshness: Freshness::Local }),
             66..93 => Action::Once(Call::Get { key, freshness }),
