@@ -110,11 +110,11 @@ async fn a_data_dir_of_a_newer_format() {
     let mut known = 0;
     let raise = |format: &mut serde_json::Map<_, _>| {
         known = format["format"].as_u64().unwrap();
-        format.insert("format".to_owned(), (known + 1).into());
+        format.insert("format".to_owned(), 99.into());
     };
     edit(&path, raise).unwrap();
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-    names(&complaint(&said), &["format", &(known + 1).to_string(), "newer"]);
+    names(&complaint(&said), &["format 99", "newer"]);
     // The refusal must not have changed the data.
     edit(&path, |format| drop(format.insert("format".to_owned(), known.into()))).unwrap();
     cluster.nodes[0].start().await;

@@ -261,12 +261,13 @@ impl Admin {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
             let other_cluster = alive.then(|| entry.card.told_of_another(own, &replaced)).flatten();
+            let outdated = entry.card.outdated_warning(self.view.version()).filter(|_| alive);
             Link {
                 id: *id,
                 connected: reached.is_some_and(|reach| reach.connected),
                 version: reached.and_then(|reach| reach.version),
                 round_trip_ms: entry.round_trip.map(to_the_microsecond),
-                last_error: other_cluster.or_else(|| reached.and_then(|reach| reach.last_error.clone())),
+                last_error: other_cluster.or(outdated).or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }
         };
         others.map(link).collect()
@@ -495,6 +496,11 @@ impl Admin {
             "muster_raft_purged_index",
             "Last entry that the log holds no more: a replica that lacks it is sent a snapshot.",
             figures.purged_index,
+        );
+        into.gauge(
+            "muster_cluster_version",
+            "Cluster version: 1 once all nodes run release 3.4.",
+            self.view.version().0,
         );
         into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
         let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());

@@ -14,7 +14,7 @@ use muster_ring::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::users::UserChange;
-use super::{Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
+use super::{ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
 
 /// One command as it stands in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +72,10 @@ pub enum ClusterOperation {
     Renew(LeaseId),
     /// Makes all of these changes to users and roles, or none. Releases up to 3.1 stop at this command.
     ChangeUsers(Vec<UserChange>),
+    /// Raises the cluster version. Releases up to 3.3 stop at this command.
+    RaiseVersion(ClusterVersion),
+    /// Skips the revisions up to this one, unless the store has reached it. Needs [`ClusterVersion::V3_4`].
+    SkipTo(u64),
 }
 
 impl From<Operation> for Write {
@@ -117,6 +121,8 @@ enum Encoded<B = Bytes> {
     Expire { term: u64, seen: u64, leases: Vec<LeaseId> },
     Renew(LeaseId),
     ChangeUsers(Vec<UserChange>),
+    RaiseVersion(ClusterVersion),
+    SkipTo(u64),
 }
 
 impl From<Encoded> for Command {
@@ -139,6 +145,8 @@ impl From<Encoded> for Command {
             Encoded::Expire { term, seen, leases } => Self::Cluster(ClusterOperation::Expire { term, seen, leases }),
             Encoded::ChangeUsers(changes) => Self::Cluster(ClusterOperation::ChangeUsers(changes)),
             Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
+            Encoded::RaiseVersion(version) => Self::Cluster(ClusterOperation::RaiseVersion(version)),
+            Encoded::SkipTo(revision) => Self::Cluster(ClusterOperation::SkipTo(revision)),
         }
     }
 }
@@ -171,6 +179,8 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Cluster(ClusterOperation::Expire { term, seen, leases }) => Self::Expire { term, seen, leases },
             Command::Cluster(ClusterOperation::ChangeUsers(changes)) => Self::ChangeUsers(changes),
             Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),
+            Command::Cluster(ClusterOperation::RaiseVersion(version)) => Self::RaiseVersion(version),
+            Command::Cluster(ClusterOperation::SkipTo(revision)) => Self::SkipTo(revision),
         }
     }
 }

@@ -18,6 +18,7 @@ pub mod service;
 pub mod session;
 pub mod txn;
 pub mod users;
+mod version;
 pub mod watch;
 
 pub use command::{ClusterOperation, Command, Write};
@@ -30,3 +31,4 @@ pub use muster_client::api::lease::LeaseId;
 pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
 pub use txn::{Compare, Field, Ran, Step, StepResult, Txn, TxnResult};
+pub use version::ClusterVersion;

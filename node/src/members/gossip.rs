@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::address::Place;
 use super::context::Context;
 use super::roster::{Card, Roster};
+use crate::kv::ClusterVersion;
 use crate::metrics::{Kind, Text};
 use crate::startup::StartError;
 
@@ -76,6 +77,7 @@ impl Gossip {
             knows_ring: true,
             knows_history: true,
             knows_users: true,
+            version: ClusterVersion::NEWEST,
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };

@@ -10,6 +10,8 @@ use muster_cluster::time::Mono;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::kv::ClusterVersion;
+
 /// The metadata of a node, which gossip carries.
 ///
 /// New fields are added at the end only, because older nodes ignore them there.
@@ -38,6 +40,9 @@ pub struct Card {
     /// Whether it knows users and roles. Releases up to 3.1 do not.
     #[serde(skip)]
     pub knows_users: bool,
+    /// The newest cluster version that it knows.
+    #[serde(skip)]
+    pub version: ClusterVersion,
 }
 
 /// The vote of a node without a cluster on the node that founds one.
@@ -62,6 +67,7 @@ impl Card {
         let vote = self.founder_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
         bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
         bytes.extend(postcard::to_stdvec(&(&self.zone, self.knows_history, self.knows_users)).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.into()
     }
 
@@ -80,6 +86,14 @@ impl Card {
         ))
     }
 
+    /// A warning for people if the node's release is too old for a cluster of this version.
+    pub fn outdated_warning(&self, cluster: ClusterVersion) -> Option<String> {
+        let Self { name, http, version, .. } = self;
+        (*version < cluster).then(|| {
+            format!("{name} at {http} runs an older release, which cannot read this cluster's log; upgrade that node")
+        })
+    }
+
     /// `None` if the bytes are no metadata.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (card, newer) = postcard::take_from_bytes::<Self>(metadata).ok()?;
@@ -91,7 +105,8 @@ impl Card {
         };
         let (zone, newer) = postcard::take_from_bytes(newer).unwrap_or_default();
         let [knows_history, knows_users] = [0, 1].map(|at| newer.get(at) == Some(&1));
-        Some(Self { knows_ring, founder_vote, zone, knows_history, knows_users, ..card })
+        let version = newer.get(2..).and_then(|newer| postcard::from_bytes(newer).ok()).unwrap_or_default();
+        Some(Self { knows_ring, founder_vote, zone, knows_history, knows_users, version, ..card })
     }
 }
 
@@ -180,6 +195,7 @@ mod tests {
             knows_ring: true,
             knows_history: true,
             knows_users: true,
+            version: ClusterVersion::NEWEST,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
@@ -220,6 +236,7 @@ mod tests {
             knows_ring: true,
             knows_history: true,
             knows_users: true,
+            version: ClusterVersion::NEWEST,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };

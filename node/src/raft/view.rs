@@ -20,6 +20,7 @@ use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules, settings};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
+use crate::kv::ClusterVersion;
 use crate::members::roster::{Card, Entry, Roster};
 use crate::storage::{DiskSpace, DiskState};
 
@@ -371,7 +372,17 @@ impl ClusterView {
         self.without(|card| card.knows_users)
     }
 
-    fn without(&self, knows: fn(&Card) -> bool) -> Vec<String> {
+    /// The same for a cluster version.
+    pub(crate) fn without_version(&self, version: ClusterVersion) -> Vec<String> {
+        self.without(|card| card.version >= version)
+    }
+
+    /// The cluster version, as far as this node has applied.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        ClusterVersion::of(&self.configuration.borrow())
+    }
+
+    fn without(&self, knows: impl Fn(&Card) -> bool) -> Vec<String> {
         let roster = self.roster();
         let is_joining = |entry: &Entry| entry.state.is_live() && entry.card.cluster_id.is_none();
         let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);

@@ -51,8 +51,10 @@ use self::log::{Log, LogOptions};
 use self::ring::{Failure, RingMember, RingStore};
 use self::state::{State, StateError};
 
-/// The format of the data dir as a whole.
+/// The format of the data dir as a whole, while its cluster may have nodes of release 3.3.
 const FORMAT: u16 = 4;
+/// The format once all nodes run release 3.4. Earlier releases refuse it, because they cannot read the log.
+const NEWEST_FORMAT: u16 = 5;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;
@@ -67,8 +69,7 @@ pub struct Storage {
     log: Arc<Log>,
     state: Arc<State>,
     cluster_id: watch::Sender<Option<Uuid>>,
-    /// Held while the cluster id is written. Readers do not wait for that.
-    binding: Mutex<()>,
+    format: Arc<Format>,
     /// Locked while the records of the ring keyspace are open.
     ring: Arc<AsyncMutex<()>>,
     maintenance: Option<(JoinHandle<()>, Arc<AtomicBool>)>,
@@ -197,7 +198,7 @@ impl Storage {
                     ));
                 }
             }
-            write_format(dir, None)?;
+            write_format(dir, FORMAT, None)?;
         }
         // A killed process may have left names in the system's memory only. From here on the node relies on them, and
         // removes the files that they replaced.
@@ -211,12 +212,15 @@ impl Storage {
         }
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
         let log = Log::open(&dir.join("log"), &log_options)?;
-        if format.is_some_and(|format| format.format < FORMAT) {
+        if format.as_ref().is_some_and(|format| format.format < FORMAT) {
             state::check_old_tables(&dir.join("state"), log.bounds().purged)?;
             // Now, so that no older release opens what this one changes.
-            write_format(dir, cluster_id)?;
+            write_format(dir, FORMAT, cluster_id)?;
         }
-        let state = State::open(&dir.join("state"), options.cache_bytes)?;
+        let file = FormatFile { format: format.map_or(FORMAT, |found| found.format.max(FORMAT)), cluster_id };
+        let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
+        let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
+        state.format = Some(format.clone());
         check_state_reaches_log(dir, &log, &state)?;
         let state = Arc::new(state);
         let log = Arc::new(log);
@@ -239,7 +243,7 @@ impl Storage {
             canary,
             state_bytes,
             cluster_id: watch::Sender::new(cluster_id),
-            binding: Mutex::default(),
+            format,
             _lock: lock,
         })
     }
@@ -320,11 +324,12 @@ impl Storage {
     }
 
     fn bind(&self, from: Option<Uuid>, to: Uuid) -> Result<(), OpenError> {
-        let _binding = self.binding.lock();
+        let mut file = self.format.file.lock();
         match self.cluster_id() {
             Some(own) if own == to => Ok(()),
             own if own == from => {
-                write_format(&self.dir, Some(to))?;
+                write_format(&self.dir, file.format, Some(to))?;
+                file.cluster_id = Some(to);
                 self.cluster_id.send_replace(Some(to));
                 ::log::info!("the data belongs to cluster {to} now");
                 Ok(())
@@ -488,6 +493,26 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(|error| OpenError::io("look for", path, error))
 }
 
+/// The file `format` of an open data dir.
+#[derive(Debug)]
+struct Format {
+    dir: PathBuf,
+    /// Its content. The lock is held while the file is written.
+    file: Mutex<FormatFile>,
+}
+
+impl Format {
+    /// Changes to [`NEWEST_FORMAT`]. That is on the disk when this returns.
+    fn raise(&self) -> Result<(), OpenError> {
+        let mut file = self.file.lock();
+        if file.format < NEWEST_FORMAT {
+            in_place(|| write_format(&self.dir, NEWEST_FORMAT, file.cluster_id))?;
+            file.format = NEWEST_FORMAT;
+        }
+        Ok(())
+    }
+}
+
 fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     #[derive(Deserialize)]
     struct Version {
@@ -505,23 +530,22 @@ fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     // The version first, since a newer release may have changed the rest.
     let (object, vouched) = json_file::parse(&bytes).map_err(damaged)?;
     let version = Version::deserialize(&object).map_err(damaged)?;
-    if version.format > FORMAT {
+    if version.format > NEWEST_FORMAT {
         return Err(OpenError::newer(&path, version.format));
     }
     let format: FormatFile = serde_json::from_value(object).map_err(damaged)?;
     if !vouched
-        && format.format == FORMAT
-        && let Err(why) = write_format(dir, format.cluster_id)
+        && format.format >= FORMAT
+        && let Err(why) = write_format(dir, format.format, format.cluster_id)
     {
         ::log::info!("{why}; it has no checksum yet, and gets one with the next start");
     }
     Ok(Some(format))
 }
 
-fn write_format(dir: &Path, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
+fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
     let path = dir.join(FORMAT_FILE);
-    json_file::replace(&path, &FormatFile { format: FORMAT, cluster_id })
-        .map_err(|error| OpenError::io("write", &path, error))
+    json_file::replace(&path, &FormatFile { format, cluster_id }).map_err(|error| OpenError::io("write", &path, error))
 }
 
 /// Checks that the state contains all purged entries.

@@ -21,7 +21,7 @@ use crate::kv::arrivals::Arrivals;
 use crate::kv::disk_reads::DiskReads;
 use crate::kv::users::Users;
 use crate::kv::watch::Watches;
-use crate::kv::{ReadError, WriteError, retention};
+use crate::kv::{ClusterOperation, ClusterVersion, ReadError, WriteError, retention};
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
 use crate::storage::Storage;
 use crate::storage::state::{History, Progress, State};
@@ -34,6 +34,11 @@ const CROWD: u32 = 256;
 const RETRY_CROWDED: Duration = Duration::from_secs(1);
 /// A node that stops gives its cleanups 2 s, as it does its requests.
 const CLEANUP_GRACE: Duration = Duration::from_secs(2);
+
+/// How often the leader checks whether it may raise the cluster version.
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for one attempt to raise it.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a node that stops refuses a request.
 pub(crate) const STOPPING: &str = "this node is stopping; use another one";
@@ -61,7 +66,7 @@ pub struct Keyspace {
     arrivals: Arrivals,
     /// The number of requests that pause before they try again.
     retrying: AtomicU32,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    _tasks: [AbortOnDropHandle<()>; 3],
 }
 
 impl Keyspace {
@@ -71,7 +76,8 @@ impl Keyspace {
         let watches = Arc::new(Watches::new(state.clone()));
         let retention =
             retention::run(replication.view.clone(), replication.proposer.clone(), state.clone(), storage.disk());
-        let tasks = [tokio::spawn(watches.clone().dispatch()), tokio::spawn(retention)];
+        let upgrade = raise_version(replication.view.clone(), replication.proposer.clone());
+        let tasks = [tokio::spawn(watches.clone().dispatch()), tokio::spawn(retention), tokio::spawn(upgrade)];
         let progress = state.progress();
         let arrivals = Arrivals::follow(progress.clone());
         let had_data = progress.borrow().applied.is_some();
@@ -108,6 +114,11 @@ impl Keyspace {
     /// The leader, if this node has heard it lately.
     pub fn leader(&self) -> Option<Uuid> {
         self.view.leader()
+    }
+
+    /// The cluster version, as far as this node has applied.
+    pub fn version(&self) -> ClusterVersion {
+        self.view.version()
     }
 
     /// Follows the users and roles.
@@ -171,6 +182,24 @@ impl Keyspace {
         Err(ReadError::NotReady(match self.view.without_history() {
             old if old.is_empty() => format!("the history has not begun yet: {}", self.view.why_unanswered()),
             old => format!("this call needs release 3.1 on all nodes; upgrade, start or remove {}", old.join(", ")),
+        }))
+    }
+
+    /// Waits until this node has applied a cluster version.
+    async fn wait_for_version(&self, version: ClusterVersion, deadline: Instant) -> Result<(), ReadError> {
+        let mut configuration = self.view.configuration();
+        let raised = async { configuration.wait_for(|now| ClusterVersion::of(now) >= version).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = raised => return Ok(()),
+            () = sleep_until(deadline) => {}
+            stopping = self.stopped() => return Err(stopping),
+        }
+        Err(ReadError::NotReady(match self.view.without_version(version) {
+            old if old.is_empty() => format!("the upgrade is not complete yet: {}", self.view.why_unanswered()),
+            old => {
+                format!("this call needs this node's release on all nodes; upgrade, start or remove {}", old.join(", "))
+            }
         }))
     }
 
@@ -263,6 +292,22 @@ impl Keyspace {
         let _done = Retried(&self.retrying);
         let pause = (RETRY * (1 + others / CROWD)).min(RETRY_CROWDED);
         sleep_until((Instant::now() + pause).min(deadline)).await;
+    }
+}
+
+/// Raises the cluster version once this node leads and all nodes know the newest one.
+async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
+    let mut leadership = view.leadership();
+    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
+        if view.version() >= ClusterVersion::NEWEST {
+            return;
+        }
+        if view.without_version(ClusterVersion::NEWEST).is_empty() {
+            let raise = ClusterOperation::RaiseVersion(ClusterVersion::NEWEST);
+            // The next turn retries if this fails.
+            let _: Result<_, _> = proposer.propose_here(vec![raise.into()], Instant::now() + VERSION_TIMEOUT).await;
+        }
+        sleep(VERSION_POLL_INTERVAL).await;
     }
 }
 

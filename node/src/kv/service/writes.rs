@@ -11,8 +11,8 @@ use super::{Keyspace, STOPPING};
 use crate::kv::memory::REMEMBERED_MS;
 use crate::kv::users::UserChange;
 use crate::kv::{
-    ClusterOperation, Command, Idempotency, Operation, Outcome, Ran, ReadError, Step, StepResult, Txn, TxnResult,
-    Write, WriteError, Written, session,
+    ClusterOperation, ClusterVersion, Command, Idempotency, Operation, Outcome, Ran, ReadError, Step, StepResult, Txn,
+    TxnResult, Write, WriteError, Written, session,
 };
 use crate::raft::Refusal;
 use crate::storage::state::Reader;
@@ -116,11 +116,8 @@ impl Keyspace {
     /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
     pub async fn skip_to(&self, revision: u64, timeout: Duration) -> Result<u64, WriteError> {
         let deadline = Instant::now() + timeout;
-        self.wait_for_history(deadline).await?;
-        self.linearize(deadline).await?;
-        if let count @ 1.. = revision.saturating_sub(self.revision()) {
-            self.submit(ClusterOperation::SkipRevisions { count }.into(), deadline).await?;
-        }
+        self.wait_for_version(ClusterVersion::V3_4, deadline).await?;
+        self.submit(ClusterOperation::SkipTo(revision).into(), deadline).await?;
         Ok(revision.max(self.revision()))
     }
 

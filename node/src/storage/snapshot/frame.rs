@@ -16,8 +16,8 @@
 use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
-/// The format of a state with users. Without them it is 2, and without a history 1, which earlier releases read too.
-pub(super) const VERSION: u16 = 3;
+/// The newest format. A snapshot has the oldest one that fits its state, so that earlier releases can read it.
+pub(super) const VERSION: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;

@@ -19,7 +19,8 @@ use lsm_tree::Slice;
 
 use super::log::free_bytes;
 use super::state::{
-    APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, USERS, applied, records,
+    APPLIED, CLUSTER_VERSION, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, USERS, applied,
+    records,
 };
 use super::{Position, RESERVE};
 
@@ -138,13 +139,19 @@ impl SnapshotView {
             expected_bytes: (self.generation.engine()?.bytes() + history_bytes).max(1),
             _generation: self.generation.clone(),
             stage: Stage::Head,
-            // An earlier release would ignore the users, and serve the keys to all.
-            version: if self.snapshot.get(USERS)?.is_some() {
-                frame::VERSION
-            } else {
-                1 + u16::from(self.history.is_some())
-            },
+            version: self.format()?,
         })
+    }
+
+    /// The format of the frames. A release must refuse rows that it would ignore, such as the users.
+    fn format(&self) -> Result<u16, StateError> {
+        if self.snapshot.get(CLUSTER_VERSION)?.is_some() {
+            return Ok(frame::VERSION);
+        }
+        if self.snapshot.get(USERS)?.is_some() {
+            return Ok(3);
+        }
+        Ok(if self.history.is_some() { 2 } else { 1 })
     }
 }
 

@@ -22,11 +22,11 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
-use super::{DiskSpace, DiskState, OpenError, Position};
+use super::{DiskSpace, DiskState, Format, OpenError, Position};
 use crate::backup::Item;
 use crate::kv::lessor::Lessor;
 use crate::kv::users::Users;
-use crate::kv::{Outcome, ReadError, Versioned, Write};
+use crate::kv::{ClusterVersion, Outcome, ReadError, Versioned, Write};
 
 mod apply;
 mod cache;
@@ -63,7 +63,7 @@ pub use reader::{Moment, Reader, Version};
 pub(super) use record::records;
 pub use rows::History;
 use rows::MEMBERSHIP;
-pub(super) use rows::{APPLIED, Applied, USERS};
+pub(super) use rows::{APPLIED, Applied, CLUSTER_VERSION, USERS};
 use sessions::{Sessions, Uses};
 
 /// The advice for a state that cannot be read.
@@ -78,6 +78,8 @@ const WORTH_A_TABLE: usize = 256 << 10;
 #[derive(Debug)]
 pub struct State {
     dir: PathBuf,
+    /// The format of the data dir around the state, if there is one.
+    pub(super) format: Option<Arc<Format>>,
     cache_bytes: u64,
     cache: Cache,
     current: RwLock<Arc<Generation>>,
@@ -174,6 +176,7 @@ impl State {
         let progress = publishable(&applied);
         Ok(Self {
             dir: dir.to_owned(),
+            format: None,
             cache_bytes,
             cache: Cache::new(Engine::row_cache_bytes(cache_bytes)),
             rested: Mutex::new(None),
@@ -376,6 +379,7 @@ impl State {
         let sessions = Sessions::load(&generation, self.session_uses.clone())?;
         let cluster = ClusterRows::latest(&generation)?;
         let lessor = read::lessor(&generation)?;
+        self.raise_format(ClusterVersion::of(&cluster.configuration))?;
         // Without space for the new name, the engine in use is out of space as well.
         let current = self.generation();
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
@@ -404,6 +408,22 @@ impl State {
         *applier = ApplierState::new(applied, sessions);
         self.publish(cluster);
         Ok(())
+    }
+
+    /// Closes the data dir to releases that do not know a cluster version. Call it before the state has that version.
+    fn raise_format(&self, version: ClusterVersion) -> Result<(), StateError> {
+        if version > ClusterVersion::NEWEST {
+            return Err(StateError(format!(
+                "the cluster version {} needs a newer release; upgrade this node",
+                version.0
+            )));
+        }
+        match &self.format {
+            Some(format) if version >= ClusterVersion::V3_4 => {
+                format.raise().map_err(|error| StateError(error.to_string()))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn publish(&self, ClusterRows { configuration, layout, users }: ClusterRows) {

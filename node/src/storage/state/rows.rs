@@ -42,6 +42,8 @@ pub(super) const DELETED: u8 = b'x';
 
 /// The row with the applied position. Every snapshot has it.
 pub(in crate::storage) const APPLIED: &[u8] = b"mapplied";
+/// The row of the cluster version, which is a value of the configuration.
+pub(in crate::storage) const CLUSTER_VERSION: &[u8] = b"cversion";
 /// The row of the ring's layout.
 pub(super) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
@@ -71,6 +73,15 @@ impl Applied {
     /// An `Applied` with only a position.
     pub(in crate::storage) fn at(position: Position) -> Self {
         Self { position: Some(position), ..Self::default() }
+    }
+
+    /// Leaves the revisions up to this one unused. The history starts anew.
+    pub(super) fn skip_to(&mut self, revision: u64) {
+        self.revision = revision;
+        if let Some(history) = &mut self.history {
+            history.floor = revision;
+            history.complete_from = revision.saturating_add(1);
+        }
     }
 
     /// Whether some rows are newer than [`Self::revision`], because a write is applied in part.

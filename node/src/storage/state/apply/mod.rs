@@ -21,13 +21,15 @@ use serde::de::DeserializeOwned;
 
 use super::event_log::Start;
 use super::generation::Generation;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS};
+use super::rows::{
+    self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
+};
 use super::sessions::Sessions;
 use super::{Change, Entry, State, StateError};
 use crate::backup::Item;
 use crate::kv::lessor::Timer;
 use crate::kv::users::Users;
-use crate::kv::{ClusterOperation, Command, LeaseId, Outcome, Rejection, Write};
+use crate::kv::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write};
 use crate::storage::Position;
 
 /// 1 MiB: a larger batch is committed before the next entry. That bounds memory.
@@ -215,12 +217,10 @@ impl<'a> Applier<'a> {
                 self.set(rows::row(CONFIGURATION, name), Some(value.clone().into()));
                 self.configured = true;
             }
-            ClusterOperation::SkipRevisions { count } => {
-                applied.revision = applied.revision.saturating_add(*count);
-                if let Some(history) = &mut applied.history {
-                    (history.floor, history.complete_from) = (applied.revision, applied.revision.saturating_add(1));
-                }
-            }
+            ClusterOperation::RaiseVersion(version) => self.raise_version(*version)?,
+            ClusterOperation::SkipRevisions { count } => applied.skip_to(applied.revision.saturating_add(*count)),
+            ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to(*revision),
+            ClusterOperation::SkipTo(_) => {}
             ClusterOperation::ChangeLayout { change } => {
                 let mut layout: Layout = self.get_decoded(LAYOUT)?.unwrap_or_default();
                 if layout.apply(change.clone()) {
@@ -247,6 +247,16 @@ impl<'a> Applier<'a> {
             }
         }
         Ok(Outcome::Configured)
+    }
+
+    fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
+        let present = self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value));
+        if version > present.unwrap_or_default() {
+            self.state.raise_format(version)?;
+            self.set(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
+            self.configured = true;
+        }
+        Ok(())
     }
 
     /// The first rows of a range, with the changes of this batch: up to `limit`, and about [`BATCH_BYTES`]. They are
