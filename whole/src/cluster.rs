@@ -10,6 +10,7 @@ use std::time::Duration;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_e2e::torture::record::LeaderReport;
 use muster_node::flags::{self, Flags};
+use muster_node::kv::Author;
 use muster_node::members::identity::Identity;
 use muster_node::parts::{Data, End, Parts};
 use muster_node::raft::{EngineRole, Replication};
@@ -272,7 +273,12 @@ impl Cluster {
         let transfers = self.transfers.clone();
         self.sim.spawn(leader, async move {
             // The transfer fails if no other node can lead.
-            if replication.requests.transfer(None, tokio::time::Instant::now() + TRANSFER_TIMEOUT).await.is_ok() {
+            if replication
+                .requests
+                .transfer(None, &Author::Node, tokio::time::Instant::now() + TRANSFER_TIMEOUT)
+                .await
+                .is_ok()
+            {
                 transfers.fetch_add(1, Ordering::Relaxed);
             }
         });

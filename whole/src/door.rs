@@ -9,8 +9,8 @@ use muster_e2e::torture::impatient::LASTING;
 use muster_e2e::torture::operation::Micros;
 use muster_node::kv::service::Keyspace;
 use muster_node::kv::{
-    Compare, Field, Freshness, Keys, Lifetime, LockLease, LockName, LockRequest, Page, PageQuery, Put, ReadError,
-    Rejection, Step, StepResult, Txn, WriteError,
+    Author, Compare, Field, Freshness, Keys, Lifetime, LockLease, LockName, LockRequest, Origin, Page, PageQuery, Put,
+    ReadError, Rejection, Step, StepResult, Txn, WriteError,
 };
 use muster_world::disk;
 use tokio::sync::mpsc;
@@ -82,7 +82,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
                 then,
                 otherwise: vec![Step::Read(accounts)],
             };
-            let done = keyspace.txn(Arc::new(txn), None, TIMEOUT).await?;
+            let done = keyspace.txn(Arc::new(txn), Origin::NODE, TIMEOUT).await?;
             let StepResult::Read(page) = &done.results[0] else { panic!("no listing in {done:?}") };
             Reply::Listed(done.path[0], done.revision, listed(page))
         }
@@ -93,11 +93,14 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
                 .data;
             Reply::Listed(true, page.revision, listed(&page))
         }
-        Ask::Compact(revision) => keyspace.compact(revision, TIMEOUT).await.map(|()| Reply::Done)?,
-        Ask::Grant => Reply::Granted(keyspace.grant(None, TTL, None, TIMEOUT).await?),
+        Ask::Compact(revision) => keyspace.compact(revision, &Author::Node, TIMEOUT).await.map(|()| Reply::Done)?,
+        Ask::Grant => Reply::Granted(keyspace.grant(None, TTL, Origin::NODE, TIMEOUT).await?),
         Ask::Attach(key, lease) => {
             let lifetime = lease.map_or(Lifetime::Ttl(TTL.as_millis() as u64), Lifetime::Lease);
-            keyspace.write(Put { lifetime, ..Put::new(key, "") }.into(), None, TIMEOUT).await.map(|_| Reply::Done)?
+            keyspace
+                .write(Put { lifetime, ..Put::new(key, "") }.into(), Origin::NODE, TIMEOUT)
+                .await
+                .map(|_| Reply::Done)?
         }
         Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
         Ask::Lock => match keyspace.lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
@@ -105,7 +108,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             None => Reply::Failed("the lock is taken".to_owned()),
         },
         Ask::Unlock(token) => unlock(keyspace, LOCK, token).await?,
-        Ask::GrantLasting => Reply::Granted(keyspace.grant(None, LASTING, None, TIMEOUT).await?),
+        Ask::GrantLasting => Reply::Granted(keyspace.grant(None, LASTING, Origin::NODE, TIMEOUT).await?),
         Ask::LockWithin(name, lease, patience) => {
             // Both APIs drop the future when their client hangs up.
             let request = lock_request(&name, LockLease::Given(lease), None);
@@ -117,11 +120,11 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
 }
 
 fn lock_request(name: &str, lease: LockLease, wait: Option<Duration>) -> LockRequest {
-    LockRequest { name: LockName::new(&name.into()), lease, value: None, wait, timeout: TIMEOUT }
+    LockRequest { name: LockName::new(&name.into()), author: Author::Node, lease, value: None, wait, timeout: TIMEOUT }
 }
 
 async fn unlock(keyspace: &Keyspace, name: &str, token: u64) -> Result<Reply, WriteError> {
-    let released = keyspace.unlock(&LockName::new(&name.into()), token, TIMEOUT).await?;
+    let released = keyspace.unlock(&LockName::new(&name.into()), token, &Author::Node, TIMEOUT).await?;
     Ok(released.map_or(Reply::Gone, |_| Reply::Done))
 }
 

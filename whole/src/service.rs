@@ -10,7 +10,7 @@ use muster_e2e::torture::coordination::{self, Ask, Message, Reply};
 use muster_e2e::torture::operation::{Call, Condition, Found, Freshness, Seen};
 use muster_e2e::torture::ring::{RingAnswer, RingWrite};
 use muster_node::kv::service::Keyspace;
-use muster_node::kv::{self, Idempotency, PageQuery, WriteError, Written};
+use muster_node::kv::{self, Author, Idempotency, Origin, PageQuery, RetryMark, WriteError, Written};
 use muster_node::parts::SimulatedRing;
 use muster_ring::quorum::Consistency;
 use muster_ring::{Layout, Record};
@@ -146,9 +146,9 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
 }
 
 async fn write(keyspace: &Keyspace, operation: kv::Operation, again: Option<String>, digest: u64) -> Seen {
-    let idempotency = again.map(|key| Idempotency { key, digest });
+    let mark = again.map(|key| RetryMark::Key(Idempotency { key, digest }));
     let clears = matches!(operation, kv::Operation::DeletePrefix(_));
-    match keyspace.write(operation, idempotency, TIMEOUT).await {
+    match keyspace.write(operation, Origin { author: Author::Anonymous, mark }, TIMEOUT).await {
         Ok(Written { revision, existed }) if clears => Seen::Cleared { revision, deleted: existed },
         Ok(Written { revision, existed }) => Seen::Wrote { revision, existed: existed > 0 },
         Err(WriteError::ConditionFailed { current }) => Seen::Refused { current },

@@ -16,12 +16,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use serde::{Deserialize, Serialize};
+
 /// The query parameter that holds a [`WriteId`]. It is not a header, because releases up to 2.4 ignore unknown headers
 /// but refuse unknown parameters: a write that they would apply twice is not applied at all.
 pub const PARAMETER: &str = "session";
 
 /// Names one write of one session. Written as `SESSION-NUMBER-SETTLED`: 32 hex digits and two decimal numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteId {
     /// The session, a random number.
     pub session: u128,

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::backup;
 use crate::kv::service::Keyspace;
-use crate::kv::{ReadError, WriteError};
+use crate::kv::{Author, ReadError, Rejection, WriteError};
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
 use crate::metrics::{Kind, Text};
@@ -285,7 +285,13 @@ impl Admin {
     }
 
     /// Changes a setting of the replicated configuration, and returns the new configuration.
-    pub(crate) async fn set_config(&self, name: &str, value: &str, timeout: Duration) -> Result<Config, AdminError> {
+    pub(crate) async fn set_config(
+        &self,
+        name: &str,
+        value: &str,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<Config, AdminError> {
         let invalid = |reason: String| AdminError::Invalid(format!("{name}: {reason}"));
         let value = match name {
             settings::VOTERS => {
@@ -310,7 +316,7 @@ impl Admin {
                 return Err(AdminError::NotFound(reason));
             }
         };
-        self.keyspace.configure(name, &value, timeout).await?;
+        self.keyspace.configure(name, &value, author, timeout).await?;
         // A follower applies the setting a little later than the leader, and its answer has to include it.
         let mut stored = self.storage.state().configuration();
         let applied = stored.wait_for(|stored| stored.get(name) == Some(&value));
@@ -345,10 +351,15 @@ impl Admin {
     }
 
     /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.
-    pub(crate) async fn transfer(&self, to: Option<Uuid>, timeout: Duration) -> Result<Leader, AdminError> {
+    pub(crate) async fn transfer(
+        &self,
+        to: Option<Uuid>,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<Leader, AdminError> {
         let deadline = Instant::now() + timeout;
         let before = self.view.leadership().borrow().leader;
-        self.replication.requests.transfer(to, deadline).await.map_err(|refusal| self.refused(refusal))?;
+        self.replication.requests.transfer(to, author, deadline).await.map_err(|refusal| self.refused(refusal))?;
         // This node may hear from the new leader up to a heartbeat after the transfer.
         let is_new = |leader| to.map_or(before != Some(leader), |to| to == leader);
         let known = async {
@@ -365,14 +376,31 @@ impl Admin {
     }
 
     /// Removes a member that `is_live`, or a dead one.
-    pub(crate) async fn remove(&self, id: Uuid, is_live: bool, timeout: Duration) -> Result<(), AdminError> {
+    pub(crate) async fn remove(
+        &self,
+        id: Uuid,
+        is_live: bool,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<(), AdminError> {
         let (requests, deadline) = (&self.replication.requests, Instant::now() + timeout);
-        let removed = if is_live { requests.leave(id, deadline).await } else { requests.remove(id, deadline).await };
+        let removed = if is_live {
+            requests.leave(id, author, deadline).await
+        } else {
+            requests.remove(id, author, deadline).await
+        };
         removed.map_err(|refusal| self.refused(refusal))
     }
 
     /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
-    pub(crate) async fn forget(&self, ring: &Ring, id: Uuid, force: bool, timeout: Duration) -> Result<(), AdminError> {
+    pub(crate) async fn forget(
+        &self,
+        ring: &Ring,
+        id: Uuid,
+        force: bool,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<(), AdminError> {
         let deadline = Instant::now() + timeout;
         let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
         let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
@@ -397,7 +425,7 @@ impl Admin {
                 Ok(Some(change)) => change,
             };
             let version = change.version;
-            self.keyspace.change_layout(change, deadline.saturating_duration_since(Instant::now())).await?;
+            self.keyspace.change_layout(change, author, deadline.saturating_duration_since(Instant::now())).await?;
             // Another change may have come first. The next turn shows it.
             while ring.layout().version < version {
                 if Instant::now() >= deadline {
@@ -416,6 +444,7 @@ impl Admin {
             AdminRefusal::NotFound(reason) => AdminError::NotFound(reason),
             AdminRefusal::Conflict(reason) => AdminError::Conflict(reason),
             AdminRefusal::Timeout(reason) => AdminError::Timeout(reason),
+            AdminRefusal::Denied(error) => WriteError::Rejected(Rejection::Denied(error)).into(),
         }
     }
 
@@ -511,6 +540,7 @@ impl Admin {
             "Leases, including those of keys with a TTL.",
             self.storage.state().lessor().count(),
         );
+        into.gauge("muster_sessions", "Retry sessions of clients and nodes.", self.storage.state().sessions());
         into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
         into.family("muster_replica_lag_entries", Kind::Gauge, "Entries a replica is behind; on the leader.");
         for (id, matched) in self.view.matched() {

@@ -5,24 +5,30 @@
 //! ```
 //!
 //! - Each check uses the users as this node has them at that moment. So a watch ends when its permission does.
-//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::get_in_touch) before it checks
-//!   a write, and checks a read again after it has waited for newer data.
+//! - A request is checked again after each wait: for its body, for newer data, or for a lock.
+//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::kv::access) it.
+//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::get_in_touch) before it
+//!   checks a write.
 
-use std::collections::BTreeSet;
 use std::fmt::{self, Display};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use muster_client::api::users::{Access, Space};
 use muster_listener::{Peer, Remote};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::login::{self, Login, Logins};
+use crate::kv::access::Needs;
 use crate::kv::service::Keyspace;
 use crate::kv::users::{Permission, UserChange, Users};
-use crate::kv::{Condition, Freshness, Keys, LeaseId, Lifetime, Operation, Put, ReadError, Step, Txn, WriteError};
+use crate::kv::{
+    AccessError, Author, ClusterVersion, Freshness, Keys, LeaseId, Operation, Origin, ReadError, WriteError,
+};
 use crate::storage::state::Reader;
 
 /// How long a login waits for the latest users. Without a leader, it then uses those that this node has.
@@ -31,18 +37,9 @@ const CATCH_UP: Duration = Duration::from_millis(250);
 /// The client of a request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Caller {
-    proof: Proof,
+    pub(super) author: Author,
+    login: Option<Login>,
     pub(super) address: Remote,
-}
-
-#[derive(Debug, Clone, Default)]
-enum Proof {
-    #[default]
-    None,
-    Invalid,
-    Login(Login),
-    /// The common name in a certificate.
-    Certificate(String),
 }
 
 /// The privilege that a call requires. Handlers check keys separately.
@@ -56,10 +53,8 @@ pub(super) enum Level {
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Denial {
-    #[error("this cluster has users; send a name and a password, or a token")]
-    Anonymous,
-    #[error("the name, the password or the token is wrong, or the token has expired")]
-    Unproven,
+    #[error(transparent)]
+    Access(#[from] AccessError),
     #[error("{0}")]
     Forbidden(String),
     #[error("{0}")]
@@ -82,16 +77,17 @@ pub(super) struct Gate {
 impl Caller {
     /// The name of the user.
     pub(super) fn name(&self) -> Option<&str> {
-        match &self.proof {
-            Proof::None | Proof::Invalid => None,
-            Proof::Login(login) => Some(&login.name),
-            Proof::Certificate(name) => Some(name),
-        }
+        self.author.name()
+    }
+
+    /// The origin of a write without a mark for retries.
+    pub(super) fn origin(&self) -> Origin {
+        Origin::from(&self.author)
     }
 
     /// The login, if the client has sent a password.
     pub(super) fn with_password(&self) -> Option<&Login> {
-        if let Proof::Login(login @ Login { has_password: true, .. }) = &self.proof { Some(login) } else { None }
+        self.login.as_ref().filter(|login| login.has_password)
     }
 
     /// Makes a change to the cluster or its users, and logs it with its result.
@@ -149,17 +145,19 @@ impl Gate {
     /// Checks the `proof` in a request's headers, or else the certificate of its connection.
     pub(super) async fn identify(&self, proof: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
-        let proof = match proof.filter(|proof| !proof.is_empty() && self.is_enabled()) {
-            Some(proof) => match self.logins.recall(proof, &self.users()) {
-                Some(login) => Proof::Login(login),
-                None => Box::pin(self.check(address, proof)).await?.map_or(Proof::Invalid, Proof::Login),
-            },
-            None => peer.and_then(|peer| peer.name.clone()).map_or(Proof::None, Proof::Certificate),
+        let Some(proof) = proof.filter(|proof| !proof.is_empty() && self.is_enabled()) else {
+            let author = peer.and_then(|peer| peer.name.clone()).map_or(Author::Anonymous, Author::Certificate);
+            return Ok(Caller { author, login: None, address });
         };
-        if let (Proof::Login(_), Some(peer)) = (&proof, peer) {
+        let login = match self.logins.recall(proof, &self.users()) {
+            Some(login) => Some(login),
+            None => Box::pin(self.check(address, proof)).await?,
+        };
+        if let (Some(_), Some(peer)) = (&login, peer) {
             peer.trust();
         }
-        Ok(Caller { proof, address })
+        let author = login.as_ref().map_or(Author::Unproven, Login::author);
+        Ok(Caller { author, login, address })
     }
 
     /// [Trusts](Peer::trust) a connection if the node can tell without waiting that its client is a user, or needs none.
@@ -216,17 +214,14 @@ impl Gate {
     /// The users and the caller's name, if the caller is limited to some keys.
     pub(super) fn limited<'a>(&self, caller: &'a Caller) -> Result<Option<(Arc<Users>, &'a str)>, Denial> {
         let users = self.users.borrow();
-        let name = match &caller.proof {
-            _ if !users.enabled => return Ok(None),
-            Proof::None => return Err(Denial::Anonymous),
-            Proof::Login(login) if login.is_current(&users) => &*login.name,
-            Proof::Invalid | Proof::Login(_) => return Err(Denial::Unproven),
-            Proof::Certificate(name) if users.users.contains_key(name) => name,
-            Proof::Certificate(name) => {
-                return Err(Denial::Forbidden(format!("the certificate's common name {name:?} is not a user")));
+        match caller.author.limited(&users) {
+            Ok(name) => Ok(name.map(|name| (users.clone(), name))),
+            Err(AccessError::UnknownCertificate) => {
+                let name = caller.name().unwrap_or_default();
+                Err(Denial::Forbidden(format!("the certificate's common name {name:?} is not a user")))
             }
-        };
-        Ok((!users.is_root(name)).then(|| (users.clone(), name)))
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Allows a call.
@@ -257,7 +252,7 @@ impl Gate {
         self.allow_keys(caller, Access::Read, Space::Kv, || keys.clone())
     }
 
-    /// Allows a write. A condition needs the right to read. The use of a lease needs the right to write all its keys.
+    /// Allows a write to be proposed, or a transaction to read.
     pub(super) async fn allow_write(
         &self,
         caller: &Caller,
@@ -265,20 +260,11 @@ impl Gate {
         timeout: Duration,
     ) -> Result<(), Denial> {
         let Some((users, name)) = self.limited(caller)? else { return Ok(()) };
-        let mut needs = Needs::default();
-        let access =
-            |condition: &Condition| if *condition == Condition::Always { Access::Write } else { Access::ReadWrite };
-        match operation {
-            Operation::Put(put, condition) => needs.put(put, access(condition)),
-            Operation::Delete(key, condition) => needs.keys.push((access(condition), Keys::One(key.clone()))),
-            Operation::DeletePrefix(prefix) => needs.keys.push((Access::Write, Keys::Prefix(prefix.clone()))),
-            Operation::Txn(txn) => needs.txn(txn),
-            Operation::Grant { .. } => {}
-            Operation::Revoke(lease) => needs.leases.extend([lease]),
-            Operation::Compact(_) => return self.allow(caller, Level::Root),
-        }
-        for (access, keys) in needs.keys {
-            permitted(&users, name, Permission { access, space: Space::Kv, keys })?;
+        let Some(needs) = Needs::of(operation) else { return self.allow(caller, Level::Root) };
+        needs.permissions().try_for_each(|wanted| permitted(&users, name, wanted))?;
+        if self.keyspace.version() >= ClusterVersion::V3_4 {
+            // The replicas check the keys of the leases, and need no linearizable read for that.
+            return Ok(());
         }
         Box::pin(self.allow_leases(caller, Access::Write, needs.leases.into_iter().collect(), timeout)).await
     }
@@ -291,20 +277,47 @@ impl Gate {
         leases: Vec<LeaseId>,
         timeout: Duration,
     ) -> Result<(), Denial> {
-        let Some((users, name)) = self.limited(caller)?.filter(|_| !leases.is_empty()) else { return Ok(()) };
-        let name = name.to_owned();
+        if self.limited(caller)?.is_none() || leases.is_empty() {
+            return Ok(());
+        }
+        let author = caller.author.clone();
+        let users = self.users.clone();
         let check = move |reader: &Reader| {
+            // The users may have changed while the read waited.
+            let users = users.borrow().clone();
             for lease in leases {
-                let allows = |key| users.allows(&name, &Permission { access, space: Space::Kv, keys: Keys::One(key) });
-                if !reader.leased(lease, None, usize::MAX)?.into_iter().flatten().all(allows) {
-                    return Ok(Err(Denial::Forbidden(format!(
-                        "{name:?} may not {access} all keys of the lease {lease}"
-                    ))));
+                let keys = reader.leased(lease, None, usize::MAX)?.unwrap_or_default();
+                if let Err(denial) = lease_permitted(&users, &author, access, lease, &keys) {
+                    return Ok(Err(denial));
                 }
             }
             Ok(Ok(()))
         };
         self.keyspace.read(None, Freshness::LINEARIZABLE, timeout, check).await?.data
+    }
+
+    /// Allows an answer to show these keys of a lease.
+    pub(super) fn allow_leased_keys(&self, caller: &Caller, lease: LeaseId, keys: &[Bytes]) -> Result<(), Denial> {
+        lease_permitted(&self.users(), &caller.author, Access::Read, lease, keys)
+    }
+
+    /// Awaits `wait`, but drops it as soon as a change of the users makes `allow` fail.
+    pub(super) async fn while_allowed<T>(
+        &self,
+        allow: impl Fn() -> Result<(), Denial>,
+        wait: impl Future<Output = T>,
+    ) -> Result<T, Denial> {
+        let mut users = self.users.clone();
+        let mut wait = pin!(wait);
+        loop {
+            users.mark_unchanged();
+            allow()?;
+            tokio::select! {
+                biased;
+                Ok(()) = users.changed() => {}
+                result = &mut wait => return Ok(result),
+            }
+        }
     }
 
     /// Changes users or roles, and logs that. The caller must have been allowed to.
@@ -315,7 +328,7 @@ impl Gate {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let what = changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to ");
-        caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, timeout)).await
+        caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, &caller.author, timeout)).await
     }
 }
 
@@ -324,30 +337,15 @@ fn permitted(users: &Users, name: &str, wanted: Permission) -> Result<(), Denial
     users.allows(name, &wanted).then_some(()).ok_or_else(denial)
 }
 
-/// The keys and leases that a write uses in any branch.
-#[derive(Default)]
-struct Needs {
-    keys: Vec<(Access, Keys)>,
-    leases: BTreeSet<LeaseId>,
-}
-
-impl Needs {
-    fn put(&mut self, put: &Put, access: Access) {
-        self.keys.push((access, Keys::One(put.key.clone())));
-        if let Lifetime::Lease(lease) = put.lifetime {
-            self.leases.insert(lease);
-        }
-    }
-
-    fn txn(&mut self, txn: &Txn) {
-        self.keys.extend(txn.compares.iter().map(|compare| (Access::Read, compare.keys.clone())));
-        for step in txn.then.iter().chain(&txn.otherwise) {
-            match step {
-                Step::Put(put) => self.put(put, Access::Write),
-                Step::Delete(keys) => self.keys.push((Access::Write, keys.clone())),
-                Step::Read(query) => self.keys.push((Access::Read, query.keys.clone())),
-                Step::Txn(nested) => self.txn(nested),
-            }
-        }
-    }
+/// The denial names no key, because the author may not know the keys of the lease.
+fn lease_permitted(
+    users: &Users,
+    author: &Author,
+    access: Access,
+    lease: LeaseId,
+    keys: &[Bytes],
+) -> Result<(), Denial> {
+    let Some(name) = author.limited(users)? else { return Ok(()) };
+    let allows = |key: &Bytes| users.granted(name, access, Space::Kv).any(|granted| granted.contains(key));
+    if keys.iter().all(allows) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
 }

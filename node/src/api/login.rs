@@ -21,7 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::gate::Denial;
-use crate::kv::users::Users;
+use crate::kv::Author;
+use crate::kv::users::{Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
@@ -61,8 +62,13 @@ pub(super) struct Logins {
 
 impl Login {
     /// Whether the user still exists, with the same password.
-    pub(super) fn is_current(&self, users: &Users) -> bool {
+    fn is_current(&self, users: &Users) -> bool {
         users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer)
+    }
+
+    /// The user as the author of requests.
+    pub(super) fn author(&self) -> Author {
+        Author::Login { name: self.name.to_string(), fingerprint: fingerprint(&self.signer) }
     }
 
     /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.

@@ -1,8 +1,8 @@
 //! The commands in the replicated log: a user's write, or a change to the cluster itself.
 //!
 //! ```text
-//! Write { command: Kv(Put { .. }),            idempotency }   revision 7
-//! Write { command: Cluster(Configure { .. }), idempotency }   takes no revision
+//! Write { command: Kv(Put { .. }),            envelope }   revision 7
+//! Write { command: Cluster(Configure { .. }), envelope }   takes no revision
 //! ```
 //!
 //! In the log and between nodes, both kinds are variants of one enum, which grows at its end.
@@ -13,16 +13,53 @@ use bytes::Bytes;
 use muster_ring::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::session::{WriteId, to_idempotency};
 use super::users::UserChange;
-use super::{ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
+use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
 
 /// One command as it stands in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     /// The change.
     pub command: Command,
+    /// Its author and its mark for retries.
+    pub envelope: Envelope,
+}
+
+/// The [`Origin`] of a write in the log. Releases up to 3.3 read the first two variants, as an `Option`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Envelope {
+    /// Replicas apply the write each time, and check no permissions.
+    Bare,
+    /// Replicas apply the write once, and check no permissions.
+    Marked(Idempotency),
+    /// Replicas check the author's permissions. Needs [`ClusterVersion::V3_4`].
+    Authored(Origin),
+}
+
+/// Where a write comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Its sender.
+    pub author: Author,
     /// Makes retries of the same write apply once.
-    pub idempotency: Option<Idempotency>,
+    pub mark: Option<RetryMark>,
+}
+
+/// The mark by which replicas recognise a retry. New variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RetryMark {
+    /// An idempotency key.
+    Key(Idempotency),
+    /// A number in a client's session.
+    Session {
+        /// The session and the number.
+        id: WriteId,
+        /// The digest of the request, which detects another request under the same number.
+        digest: u64,
+    },
+    /// A number in a node's own session.
+    NodeSession(WriteId),
 }
 
 /// A change to the keys or to the cluster.
@@ -78,15 +115,36 @@ pub enum ClusterOperation {
     SkipTo(u64),
 }
 
+impl Origin {
+    /// A write that a node makes by itself. It needs no permission.
+    pub const NODE: Self = Self { author: Author::Node, mark: None };
+
+    /// The envelope that all replicas of a cluster with this version can read.
+    pub fn envelope(&self, version: ClusterVersion) -> Envelope {
+        match &self.mark {
+            _ if version >= ClusterVersion::V3_4 => Envelope::Authored(self.clone()),
+            None => Envelope::Bare,
+            Some(RetryMark::Key(idempotency)) => Envelope::Marked(idempotency.clone()),
+            Some(RetryMark::Session { id, .. } | RetryMark::NodeSession(id)) => Envelope::Marked(to_idempotency(*id)),
+        }
+    }
+}
+
+impl From<&Author> for Origin {
+    fn from(author: &Author) -> Self {
+        Self { author: author.clone(), mark: None }
+    }
+}
+
 impl From<Operation> for Write {
     fn from(operation: Operation) -> Self {
-        Self { command: Command::Kv(operation), idempotency: None }
+        Self { command: Command::Kv(operation), envelope: Envelope::Bare }
     }
 }
 
 impl From<ClusterOperation> for Write {
     fn from(operation: ClusterOperation) -> Self {
-        Self { command: Command::Cluster(operation), idempotency: None }
+        Self { command: Command::Cluster(operation), envelope: Envelope::Bare }
     }
 }
 
@@ -195,16 +253,16 @@ mod tests {
 
     #[test]
     fn commands_are_encoded_as_in_release_2_4() {
-        let idempotency = |key: &str, digest| Some(Idempotency { key: key.to_owned(), digest });
+        let idempotency = |key: &str, digest| Envelope::Marked(Idempotency { key: key.to_owned(), digest });
         let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
         let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
         let forwarded = idempotency("\u{1}00000000000000000000000000000001-1", 1);
         let writes: Vec<Write> = vec![
-            Write { idempotency: idempotency("retry", 7), ..put.into() },
+            Write { envelope: idempotency("retry", 7), ..put.into() },
             Operation::Delete("k".into(), Condition::Absent).into(),
             Operation::DeletePrefix("a/".into()).into(),
-            Write { idempotency: forwarded, ..configure.into() },
+            Write { envelope: forwarded, ..configure.into() },
             ClusterOperation::SkipRevisions { count: 1_000 }.into(),
         ];
         assert_eq!(postcard::to_stdvec(&writes).unwrap().escape_ascii().to_string(), SAMPLE.escape_ascii().to_string());

@@ -30,8 +30,11 @@ pub enum WriteError {
     /// The write may have been applied, or may be applied later.
     #[error("no answer in time; the write may or may not be applied")]
     Unknown,
-    /// The cluster does not know the session (any more), or knows too many; nothing was applied.
-    #[error("this session is unknown or has expired; nothing was written, begin a new one or send an Idempotency-Key")]
+    /// The session has expired, belongs to another user, or finds no room; nothing was applied.
+    #[error(
+        "this user has no such session, or too many sessions; nothing was written, begin a new one or send an \
+         Idempotency-Key"
+    )]
     UnknownSession,
     /// Too many writes wait; nothing was applied.
     #[error("too many writes wait for the leader; nothing was written, retry a little later")]

@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::service::Keyspace;
 use super::{
-    Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, PageQuery, Put, ReadError, Step, Txn,
-    WriteError,
+    Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
+    ReadError, Step, Txn, WriteError,
 };
 
 /// Ten years. A cleanup waits for a leader without a limit, because no lease expires meanwhile.
@@ -64,6 +64,8 @@ pub struct Holder {
 pub struct LockRequest {
     /// The lock.
     pub name: LockName,
+    /// The client. The node cleans up in its own name, because the client may have lost its permissions by then.
+    pub author: Author,
     /// The lease of the client's key.
     pub lease: LockLease,
     /// The value of that key. `None`: a new key is empty, and an existing key keeps its value.
@@ -138,7 +140,7 @@ impl Keyspace {
         until: Instant,
     ) -> Result<Option<Holder>, WriteError> {
         let timeout = request.timeout;
-        let lease = self.grant(None, ttl, None, timeout).await?;
+        let lease = self.grant(None, ttl, Origin::from(&request.author), timeout).await?;
         let revoke = Cleanup::prepare(self, async move { Some(Operation::Revoke(lease)) });
         let renew = async {
             loop {
@@ -158,7 +160,7 @@ impl Keyspace {
             // The client gets the whole time to live.
             self.renew(lease, timeout).await?;
             revoke.cancel();
-        } else if self.write(Operation::Revoke(lease), None, timeout.min(ttl)).await.is_ok() {
+        } else if self.write(Operation::Revoke(lease), Origin::NODE, timeout.min(ttl)).await.is_ok() {
             // The answer has waited for this write, so that the client's next request does not queue behind the key.
             revoke.cancel();
         }
@@ -171,12 +173,18 @@ impl Keyspace {
     }
 
     /// Releases a lock, and returns the revision of that. `None`: no client has this token any more.
-    pub async fn unlock(&self, name: &LockName, token: u64, timeout: Duration) -> Result<Option<u64>, WriteError> {
+    pub async fn unlock(
+        &self,
+        name: &LockName,
+        token: u64,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<Option<u64>, WriteError> {
         let (queue, _) = self.queue(name, timeout).await?;
         let Some(Holder { key, .. }) = queue.into_iter().find(|holder| holder.token == token) else { return Ok(None) };
         let compares = vec![created_at(&key, token)];
         let txn = Txn { compares, then: vec![Step::Delete(Keys::One(key))], otherwise: Vec::new() };
-        let released = self.txn(Arc::new(txn), None, timeout).await?;
+        let released = self.txn(Arc::new(txn), author.into(), timeout).await?;
         Ok((released.path == [true]).then_some(released.revision))
     }
 
@@ -279,9 +287,10 @@ impl<'a> Waiter<'a> {
     async fn own(&mut self, txn: Txn) -> Result<Option<u64>, WriteError> {
         let keyspace = self.keyspace.clone();
         let key = self.key.clone();
+        let author = self.request.author.clone();
         let (answer, answered) = oneshot::channel();
         self.cleanup = Some(Cleanup::prepare(self.keyspace, async move {
-            let written = put_if(&keyspace, txn, FOR_EVER).await;
+            let written = put_if(&keyspace, txn, &author, FOR_EVER).await;
             let _: Result<_, _> = answer.send(written.clone());
             let revision = written.ok().flatten()?;
             Some(Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
@@ -295,7 +304,7 @@ impl<'a> Waiter<'a> {
     /// Writes the key that holds the lock, so that its owner can no longer delete it. False: the key is gone.
     async fn claim(&self, own: &Holder) -> Result<bool, WriteError> {
         let txn = self.rewrite(std::slice::from_ref(own));
-        Ok(put_if(self.keyspace, txn, self.request.timeout).await?.is_some())
+        Ok(put_if(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
     /// Waits for a change of this call's key, or of the key ahead. False: `until` came first.
@@ -332,7 +341,7 @@ impl Cleanup {
                 return;
             }
             loop {
-                match writer.write(undo.clone(), None, FOR_EVER).await {
+                match writer.write(undo.clone(), Origin::NODE, FOR_EVER).await {
                     Ok(_) | Err(WriteError::ConditionFailed { .. } | WriteError::Rejected(_)) => return,
                     Err(_) => sleep(RETRY).await,
                 }
@@ -347,8 +356,8 @@ impl Cleanup {
 }
 
 /// Runs a transaction, and returns its revision if its conditions held.
-async fn put_if(keyspace: &Keyspace, txn: Txn, timeout: Duration) -> Result<Option<u64>, WriteError> {
-    let result = keyspace.txn(Arc::new(txn), None, timeout).await?;
+async fn put_if(keyspace: &Keyspace, txn: Txn, author: &Author, timeout: Duration) -> Result<Option<u64>, WriteError> {
+    let result = keyspace.txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
 }
 

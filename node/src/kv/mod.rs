@@ -2,6 +2,7 @@
 //! protocol, with [`watch`] and `lock` on top of it and `disk_reads` below. The other modules are rules over plain
 //! values.
 
+pub mod access;
 mod arrivals;
 pub mod command;
 pub(crate) mod disk_reads;
@@ -21,7 +22,8 @@ pub mod users;
 mod version;
 pub mod watch;
 
-pub use command::{ClusterOperation, Command, Write};
+pub use access::{AccessError, Author};
+pub use command::{ClusterOperation, Command, Envelope, Origin, RetryMark, Write};
 pub use error::{ReadError, WriteError};
 pub use event::{Cursor, Event};
 pub use keys::Keys;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::users::UserError;
-use super::{Keys, LeaseId, Step, Txn};
+use super::{AccessError, Keys, LeaseId, Step, Txn};
 
 /// A user's write. It takes one revision if it changes any key, and none otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,6 +197,8 @@ pub enum Outcome {
     Granted(LeaseId),
     /// The state does not allow the write; nothing changed.
     Rejected(Rejection),
+    /// The session has expired, belongs to another user, or finds no room; nothing changed.
+    UnknownSession,
 }
 
 /// Why the state does not allow a request.
@@ -232,6 +234,9 @@ pub enum Rejection {
     /// A change to users or roles is not possible.
     #[error(transparent)]
     Users(UserError),
+    /// The author may not make the request.
+    #[error(transparent)]
+    Denied(AccessError),
 }
 
 /// An applied write to the keys.

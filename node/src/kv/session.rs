@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 pub use muster_client::api::session::WriteId;
+use serde::{Deserialize, Serialize};
 
 use super::memory::REMEMBERED_MS;
 use super::operation::{Idempotency, Outcome};
@@ -14,8 +15,37 @@ use super::operation::{Idempotency, Outcome};
 /// Begins the idempotency keys of session writes in the log. Keys that callers choose are visible text.
 const MARK: char = '\u{1}';
 
-/// A session write as it stands in the log: a key that no caller can choose, and `settled_below` in place of the
-/// digest.
+/// 65,536 sessions take about 50 MB on each node. Clients beyond that send idempotency keys, which are kept on disk.
+/// Replicas decide by this number, so a change needs a new cluster version.
+pub const MAX_SESSIONS: usize = 1 << 16;
+
+/// The owner of a session. New variants go at the end.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SessionOwner {
+    /// The session began without authentication, or under release 3.3. The next user that writes in it owns it.
+    #[default]
+    Unknown,
+    /// A node.
+    Node,
+    /// A user.
+    User(String),
+}
+
+impl SessionOwner {
+    /// Whether it may open another session, if it has `own` of `all` sessions. A user leaves as many places free as it
+    /// takes. So one user gets half of the table at most, and the next one half of the rest.
+    pub fn has_room(&self, own: usize, all: usize) -> bool {
+        let free = MAX_SESSIONS.saturating_sub(all);
+        match self {
+            Self::Node => true,
+            Self::Unknown => free > 0,
+            Self::User(_) => free > own,
+        }
+    }
+}
+
+/// A session write as release 3.3 has it in the log: a key that no caller can choose, and `settled_below` in place of
+/// the digest.
 pub fn to_idempotency(id: WriteId) -> Idempotency {
     let WriteId { session, number, settled_below } = id;
     Idempotency { key: format!("{MARK}{session:032x}-{number:x}"), digest: settled_below }
@@ -36,7 +66,16 @@ pub fn from_idempotency(idempotency: &Idempotency) -> Option<WriteId> {
 pub struct SessionOutcomes {
     settled_below: u64,
     stamp_ms: u64,
-    outcomes: BTreeMap<u64, Outcome>,
+    outcomes: BTreeMap<u64, SessionWrite>,
+}
+
+/// An applied write of a session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionWrite {
+    /// The digest of its request. Writes in a node's own session and writes of release 3.3 have none.
+    pub digest: Option<u64>,
+    /// Its outcome.
+    pub outcome: Outcome,
 }
 
 /// The past of a write, before the state applies it.
@@ -46,25 +85,28 @@ pub enum Past {
     New,
     /// It was applied, with this outcome.
     Applied(Outcome),
+    /// Another request was applied under its number.
+    Taken,
     /// The client has settled it, so its outcome is forgotten. It must not be applied (again).
     Settled,
 }
 
 impl SessionOutcomes {
     /// Looks a write up.
-    pub fn past(&self, id: WriteId) -> Past {
+    pub fn past(&self, id: WriteId, digest: Option<u64>) -> Past {
         match self.outcomes.get(&id.number) {
-            Some(outcome) => Past::Applied(outcome.clone()),
+            Some(first) if first.digest.zip(digest).is_some_and(|(first, now)| first != now) => Past::Taken,
+            Some(first) => Past::Applied(first.outcome.clone()),
             None if id.number < self.settled_below => Past::Settled,
             None => Past::New,
         }
     }
 
     /// Adds the outcome of a write, and forgets those that the write declares settled.
-    pub fn remember(&mut self, id: WriteId, outcome: Outcome, now_ms: u64) {
+    pub fn remember(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
         self.stamp_ms = self.stamp_ms.max(now_ms);
         self.settled_below = self.settled_below.max(id.settled_below);
-        self.outcomes.insert(id.number, outcome);
+        self.outcomes.insert(id.number, write);
         while let Some(lowest) = self.outcomes.first_entry()
             && *lowest.key() < self.settled_below
         {
@@ -73,7 +115,12 @@ impl SessionOutcomes {
     }
 
     /// Adds a part of what was stored, in any order.
-    pub fn restore(&mut self, settled_below: u64, stamp_ms: u64, outcomes: impl IntoIterator<Item = (u64, Outcome)>) {
+    pub fn restore(
+        &mut self,
+        settled_below: u64,
+        stamp_ms: u64,
+        outcomes: impl IntoIterator<Item = (u64, SessionWrite)>,
+    ) {
         self.stamp_ms = self.stamp_ms.max(stamp_ms);
         self.settled_below = self.settled_below.max(settled_below);
         self.outcomes.extend(outcomes);
@@ -91,7 +138,7 @@ impl SessionOutcomes {
     }
 
     /// The remembered outcomes within a range of numbers.
-    pub fn outcomes(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Outcome)> {
+    pub fn outcomes(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &SessionWrite)> {
         self.outcomes.range(numbers).map(|(number, outcome)| (*number, outcome))
     }
 
@@ -109,6 +156,10 @@ mod tests {
         Outcome::Put { revision, created: false }
     }
 
+    fn applied(revision: u64) -> SessionWrite {
+        SessionWrite { digest: None, outcome: outcome(revision) }
+    }
+
     fn write(number: u64, settled_below: u64) -> WriteId {
         WriteId { session: 7, number, settled_below }
     }
@@ -116,24 +167,24 @@ mod tests {
     #[test]
     fn a_write_is_applied_once_and_never_after_it_is_settled() {
         let mut session = SessionOutcomes::default();
-        session.remember(write(1, 1), outcome(10), 0);
-        session.remember(write(3, 1), outcome(11), 0);
-        assert_eq!(session.past(write(1, 1)), Past::Applied(outcome(10)));
-        assert_eq!(session.past(write(2, 1)), Past::New, "write 3 overtook it");
-        session.remember(write(4, 3), outcome(12), 0);
-        assert_eq!(session.past(write(1, 1)), Past::Settled);
-        assert_eq!(session.past(write(2, 1)), Past::Settled, "it may have been applied");
-        assert_eq!(session.past(write(3, 1)), Past::Applied(outcome(11)));
+        session.remember(write(1, 1), applied(10), 0);
+        session.remember(write(3, 1), applied(11), 0);
+        assert_eq!(session.past(write(1, 1), None), Past::Applied(outcome(10)));
+        assert_eq!(session.past(write(2, 1), None), Past::New, "write 3 overtook it");
+        session.remember(write(4, 3), applied(12), 0);
+        assert_eq!(session.past(write(1, 1), None), Past::Settled);
+        assert_eq!(session.past(write(2, 1), None), Past::Settled, "it may have been applied");
+        assert_eq!(session.past(write(3, 1), None), Past::Applied(outcome(11)));
         // An older proposal with a lower limit brings nothing back.
-        session.remember(write(5, 1), outcome(13), 0);
-        assert_eq!(session.past(write(2, 1)), Past::Settled);
+        session.remember(write(5, 1), applied(13), 0);
+        assert_eq!(session.past(write(2, 1), None), Past::Settled);
     }
 
     #[test]
     fn it_is_forgotten_ten_minutes_after_its_last_write() {
         let mut session = SessionOutcomes::default();
-        session.remember(write(1, 1), outcome(1), 5_000);
-        session.remember(write(2, 1), outcome(1), 4_000);
+        session.remember(write(1, 1), applied(1), 5_000);
+        session.remember(write(2, 1), applied(1), 4_000);
         assert!(!session.is_forgotten(5_000 + REMEMBERED_MS - 1));
         assert!(session.is_forgotten(5_000 + REMEMBERED_MS));
         assert!(!session.is_forgotten(0));

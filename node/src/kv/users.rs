@@ -13,6 +13,7 @@ use std::fmt;
 use bytes::Bytes;
 use muster_client::api::users::{self as json, Access, ROOT, Scope, Space};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Keys;
 use super::keys::Span;
@@ -189,13 +190,22 @@ impl Users {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
     }
 
+    /// The [`fingerprint`] of a user's secret.
+    pub fn fingerprint(&self, user: &str) -> Option<u64> {
+        self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
+    }
+
+    /// The keys of each permission that gives a user this access.
+    pub fn granted(&self, user: &str, access: Access, space: Space) -> impl Iterator<Item = &Keys> {
+        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+        let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
+        all.filter(move |given| given.access == access || given.access == Access::ReadWrite).map(|given| &given.keys)
+    }
+
     /// Whether the permissions of a user together cover the wanted one.
     pub fn allows(&self, user: &str, wanted: &Permission) -> bool {
-        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
-        let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(|given| given.space == wanted.space);
-        let covers = |access: Access| {
-            let given = all.clone().filter(|given| given.access == access || given.access == Access::ReadWrite);
-            Span::of(&wanted.keys).lies_within(given.map(|given| Span::of(&given.keys)).collect())
+        let covers = |access| {
+            Span::of(&wanted.keys).lies_within(self.granted(user, access, wanted.space).map(Span::of).collect())
         };
         self.is_root(user)
             || match wanted.access {
@@ -229,6 +239,11 @@ impl Secrets {
         signer.chunks_mut(16).for_each(|half| half.copy_from_slice(uuid::Uuid::new_v4().as_bytes()));
         Self { hash, signer }
     }
+}
+
+/// Identifies a [`Secrets::signer`]. It differs after a new password, and for a new user with an old name.
+pub fn fingerprint(signer: &[u8; 32]) -> u64 {
+    xxh3_64(signer)
 }
 
 /// Shows no secret.

@@ -12,6 +12,7 @@ use super::membership::settings;
 use super::tally::Round;
 use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, Answer, CALL_STREAM, Call, Refusal, SNAPSHOT_STREAM};
 use super::{Replication, replication_stream, snapshot_stream};
+use crate::kv::Author;
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::{PeerStream, rpc};
 
@@ -102,9 +103,10 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
             Answer::Admin(Ok(()))
         }
         // Any node that knows the cluster's id could send this.
-        Call::Admin(_) if !this.view.is_replica(from) => {
+        Call::Admin(_) | Call::AuthoredAdmin(..) if !this.view.is_replica(from) => {
             Answer::Admin(Err(AdminRefusal::Conflict("only members that replicate may ask this".to_owned())))
         }
-        Call::Admin(call) => Answer::Admin(this.requests.carry_out_forwarded(call).await),
+        Call::Admin(call) => Answer::Admin(this.requests.carry_out_forwarded(call, &Author::Node).await),
+        Call::AuthoredAdmin(call, author) => Answer::Admin(this.requests.carry_out_forwarded(call, &author).await),
     }
 }

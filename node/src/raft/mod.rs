@@ -235,6 +235,7 @@ impl Replication {
         };
         let requests = Requests {
             view: view.clone(),
+            users: storage.state().users(),
             calls: calls.clone(),
             proposer: proposer.clone(),
             transfer: transfer.clone(),

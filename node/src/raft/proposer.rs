@@ -350,7 +350,7 @@ mod tests {
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
     use crate::flags::LARGEST_VALUE;
-    use crate::kv::{Command, Condition, Idempotency, Operation, Put};
+    use crate::kv::{Command, Condition, Envelope, Idempotency, Operation, Put};
     use crate::peers::frame;
 
     /// The longest write that a client may send with a value of this length.
@@ -359,7 +359,7 @@ mod tests {
         let operation = Operation::Put(put, Condition::ModifiedAt(vec![u64::MAX; 64]));
         Write {
             command: Command::Kv(operation),
-            idempotency: Some(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
+            envelope: Envelope::Marked(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
@@ -19,7 +20,8 @@ use super::transfer::Transfer;
 use super::types::NodeId;
 use super::view::ClusterView;
 use super::wire::{AdminCall, AdminRefusal, Answer, Call, Calls, Refusal};
-use crate::kv::ClusterOperation;
+use crate::kv::users::Users;
+use crate::kv::{AccessError, Author, ClusterOperation, ClusterVersion, Command, Origin, Outcome, Rejection, Write};
 use crate::peers::rpc::RpcError;
 
 /// How long the leader works on a forwarded request.
@@ -36,6 +38,7 @@ pub struct Requests {
     pub(super) calls: Calls,
     pub(super) proposer: Proposer,
     pub(super) transfer: Transfer,
+    pub(super) users: watch::Receiver<Arc<Users>>,
 }
 
 impl Requests {
@@ -43,13 +46,13 @@ impl Requests {
     ///
     /// # Errors
     /// When it was not done by the deadline, or cannot be done.
-    pub async fn transfer(&self, to: Option<Uuid>, deadline: Instant) -> Result<(), AdminRefusal> {
-        self.ask_leader(AdminCall::TransferLeader(to), deadline).await
+    pub async fn transfer(&self, to: Option<Uuid>, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        self.ask_leader(AdminCall::TransferLeader(to), author, deadline).await
     }
 
     /// Removes a live member, once others have its data. The errors are the same.
-    pub async fn leave(&self, id: Uuid, deadline: Instant) -> Result<(), AdminRefusal> {
-        let result = self.ask_leader(AdminCall::Leave(id), deadline).await;
+    pub async fn leave(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        let result = self.ask_leader(AdminCall::Leave(id), author, deadline).await;
         while result.is_err() && self.view.is_removed(id) && Instant::now() < deadline {
             if !self.view.is_replica(id) {
                 return Ok(());
@@ -60,19 +63,19 @@ impl Requests {
     }
 
     /// Removes a dead member. The errors are the same.
-    pub async fn remove(&self, id: Uuid, deadline: Instant) -> Result<(), AdminRefusal> {
-        self.ask_leader(AdminCall::Remove(id), deadline).await
+    pub async fn remove(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        self.ask_leader(AdminCall::Remove(id), author, deadline).await
     }
 
     /// Tries until a node takes the request as the leader.
-    async fn ask_leader(&self, call: AdminCall, deadline: Instant) -> Result<(), AdminRefusal> {
+    async fn ask_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         let last_try = deadline.min(Instant::now() + LEADER_TIMEOUT);
         loop {
             // The last known leader, even if it has been silent lately: it may still be reached.
             let leader = self.view.leadership().borrow().leader;
             let result = match leader {
-                Some(leader) if leader == self.view.me() => self.carry_out(call.clone(), deadline).await,
-                Some(leader) => self.forward(leader, call.clone(), deadline).await,
+                Some(leader) if leader == self.view.me() => self.carry_out(call.clone(), author, deadline).await,
+                Some(leader) => self.forward(leader, call.clone(), author, deadline).await,
                 None => Err(AdminRefusal::NotLeader(None)),
             };
             match result {
@@ -84,9 +87,19 @@ impl Requests {
         }
     }
 
-    async fn forward(&self, leader: Uuid, call: AdminCall, deadline: Instant) -> Result<(), AdminRefusal> {
+    async fn forward(
+        &self,
+        leader: Uuid,
+        call: AdminCall,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
         let patience = FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        match self.calls.call(leader, Call::Admin(call), patience).await {
+        let call = match self.view.version() >= ClusterVersion::V3_4 {
+            true => Call::AuthoredAdmin(call, author.clone()),
+            false => Call::Admin(call),
+        };
+        match self.calls.call(leader, call, patience).await {
             Ok(Answer::Admin(result)) => result,
             Ok(_) | Err(RpcError::Unsent(_) | RpcError::Overloaded) => Err(AdminRefusal::NotLeader(None)),
             Err(RpcError::Lost(why)) => Err(AdminRefusal::Timeout(format!(
@@ -96,32 +109,44 @@ impl Requests {
     }
 
     /// Carries a forwarded request out. The node that sent it has its own time-out.
-    pub(super) async fn carry_out_forwarded(&self, call: AdminCall) -> Result<(), AdminRefusal> {
-        self.carry_out(call, Instant::now() + FORWARDED_TIMEOUT).await
+    pub(super) async fn carry_out_forwarded(&self, call: AdminCall, author: &Author) -> Result<(), AdminRefusal> {
+        self.carry_out(call, author, Instant::now() + FORWARDED_TIMEOUT).await
     }
 
-    async fn carry_out(&self, call: AdminCall, deadline: Instant) -> Result<(), AdminRefusal> {
+    async fn carry_out(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         if !self.view.leads() || Instant::now() >= deadline {
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
+        if author.limited(&self.users.borrow()).map_err(AdminRefusal::Denied)?.is_some() {
+            return Err(AdminRefusal::Denied(AccessError::NotRoot));
+        }
         match call {
             AdminCall::TransferLeader(to) => self.transfer.hand_over(to, deadline).await,
-            AdminCall::Leave(id) => self.remove_member(id, true, deadline).await,
-            AdminCall::Remove(id) => self.remove_member(id, false, deadline).await,
+            AdminCall::Leave(id) => self.remove_member(id, true, author, deadline).await,
+            AdminCall::Remove(id) => self.remove_member(id, false, author, deadline).await,
             AdminCall::YouHaveLeft => Ok(()),
         }
     }
 
     /// Notes the removal in the replicated configuration. The [controller](super::membership::controller) then changes
     /// the membership.
-    async fn remove_member(&self, id: Uuid, wants_live: bool, deadline: Instant) -> Result<(), AdminRefusal> {
+    async fn remove_member(
+        &self,
+        id: Uuid,
+        wants_live: bool,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
         let name = self.may_remove(id, wants_live)?;
         if id == self.view.me() {
             self.transfer.hand_over(None, deadline).await?;
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
         let operation = ClusterOperation::Configure { name: settings::removed(id), value: name.clone() };
-        match self.proposer.propose_here(vec![operation.into()], deadline).await {
+        let envelope = Origin::from(author).envelope(self.view.version());
+        let write = Write { command: Command::Cluster(operation), envelope };
+        match self.proposer.propose_here(vec![write], deadline).await.as_deref() {
+            Ok([Outcome::Rejected(Rejection::Denied(error))]) => Err(AdminRefusal::Denied(*error)),
             Ok(_) => self.wait_gone(id, &name, deadline).await,
             // Another leader may find the entry in its log.
             Err(Refusal::Unknown) => Err(AdminRefusal::Timeout(format!(
@@ -192,7 +217,7 @@ mod tests {
         let node = follow(id(2), [id(2), id(3)]).await;
         for time_out in [Duration::ZERO, Duration::from_millis(100), DEADLINE] {
             let began = Instant::now();
-            let refused = node.requests.remove(id(3), began + time_out).await;
+            let refused = node.requests.remove(id(3), &Author::Node, began + time_out).await;
             assert!(matches!(refused, Err(AdminRefusal::NotLeader(_))), "{time_out:?}: {refused:?}");
             assert!(began.elapsed() < time_out.min(LEADER_TIMEOUT) + Duration::from_secs(2), "{time_out:?}");
         }

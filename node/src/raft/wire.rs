@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::{LogId, TypeConfig, Vote};
-use crate::kv::{Outcome, Write};
+use crate::kv::{AccessError, Author, Outcome, Write};
 use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 
@@ -47,6 +47,8 @@ pub(crate) enum Call {
     Report(DiskReport),
     /// Asks the leader about a lease. It is sent only after the history has begun.
     Lease(LeaseCall),
+    /// A membership request with its author. It is sent only once all nodes run release 3.4.
+    AuthoredAdmin(AdminCall, Author),
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -69,7 +71,7 @@ impl Request for Call {
             | Self::Recall
             | Self::Lease(_) => true,
             // Forwarded writes have idempotency keys. But if a peer does not answer, it is mostly because of these.
-            Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::Report(_) => false,
+            Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
         }
     }
 
@@ -204,6 +206,9 @@ pub enum AdminRefusal {
     /// It has begun, and did not end in time.
     #[error("{0}")]
     Timeout(String),
+    /// The author may not make the request.
+    #[error(transparent)]
+    Denied(AccessError),
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::service::Ring;
 use super::wire::{RingAnswer, RingCall};
+use crate::kv::Author;
 use crate::raft::membership::settings;
 
 /// How often the leader looks for dead members.
@@ -57,7 +58,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
         (last, asked) = (seen, Instant::now());
         has_tombstones = outlook.reports.values().any(|report| report.oldest_tombstone.is_some());
         if let Some(change) = plan::next_change(&now, &outlook)
-            && let Err(error) = ring.keyspace.change_layout(change, CHANGE).await
+            && let Err(error) = ring.keyspace.change_layout(change, &Author::Node, CHANGE).await
         {
             log::info!("the layout of the ring was not changed: {error}");
         }

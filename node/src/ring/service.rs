@@ -26,6 +26,7 @@ use super::throttle::Throttle;
 use super::wire::{RING_STREAM, RingAnswer, RingCall, RingCalls, RingError};
 use super::{ANSWER, COPIES, clock, fill, hints, lead, repair};
 use crate::flags::Flags;
+use crate::kv::Author;
 use crate::kv::service::Keyspace;
 use crate::members::roster::{Entry, Roster};
 use crate::peers::rpc::RpcClient;
@@ -187,7 +188,7 @@ impl Ring {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
         };
         let left = deadline.saturating_duration_since(Instant::now());
-        let created = self.keyspace.change_layout(change, left).await;
+        let created = self.keyspace.change_layout(change, &Author::Node, left).await;
         // The error is about the write of the layout. A client would take it for the outcome of its own request.
         created.map_err(|_| {
             let why = if self.is_full() { self.view.why_disk_full() } else { self.view.why_unanswered() };

@@ -51,6 +51,7 @@ pub(super) async fn user(call: &Call, request: NameRequest) -> Result<RolesRespo
 /// `UserList`.
 pub(super) async fn users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
     call.app.gate.catch_up().await;
+    call.app.gate.allow(&call.caller, Level::Root)?;
     Ok(UsersResponse { header: call.now(), users: call.app.gate.users().users.keys().cloned().collect() })
 }
 
@@ -70,6 +71,7 @@ pub(super) async fn role(call: &Call, RoleRequest { role }: RoleRequest) -> Resu
 /// `RoleList`.
 pub(super) async fn roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
     call.app.gate.catch_up().await;
+    call.app.gate.allow(&call.caller, Level::Root)?;
     Ok(RolesResponse { header: call.now(), roles: call.app.gate.users().roles.keys().cloned().collect() })
 }
 

@@ -35,6 +35,7 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
     if request.linearizable {
         call.app.keyspace.linearize(Instant::now() + call.timeout).await?;
+        call.app.gate.allow(&call.caller, Level::User)?;
     }
     let url =
         |scheme: &str, address: String| Vec::from_iter((!address.is_empty()).then(|| format!("{scheme}://{address}")));
@@ -51,7 +52,7 @@ pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<M
 /// `MemberRemove`.
 pub(super) async fn remove(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
     let (member, admin) = (replica(call, request.id).ok_or(Status::NO_MEMBER)?, &call.app.admin);
-    let removed = admin.remove(member.id, member.state == MemberState::Alive, call.timeout);
+    let removed = admin.remove(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
     call.caller.audit(format!("remove the member {}", member.id), removed).await?;
     let mut response = members(call, MemberListRequest::default()).await?;
     // This node may not have applied the change yet.
@@ -72,7 +73,7 @@ pub(super) async fn promote(call: &Call, request: MemberRequest) -> Result<Membe
 pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<Done, Status> {
     let to =
         replica(call, request.target_id).filter(|to| to.role != Some(Role::Learner)).ok_or(Status::BAD_TRANSFEREE)?;
-    let moved = call.app.admin.transfer(Some(to.id), call.timeout);
+    let moved = call.app.admin.transfer(Some(to.id), &call.caller.author, call.timeout);
     call.caller.audit(format!("transfer the leadership to {}", to.id), moved).await?;
     Ok(call.done())
 }
@@ -131,6 +132,7 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
         Ok(hasher.finalize())
     };
     let reading = call.app.keyspace.read(revision, Freshness::default(), HASH_TIMEOUT, hash).await?;
+    call.app.gate.allow(&call.caller, Level::Root)?;
     Ok(HashResponse {
         header: call.header(reading.revision),
         hash: reading.data,
@@ -150,7 +152,11 @@ pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let header = call.header(revision);
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };
-    Ok(call.many(pieces.map(move |piece| Ok(response(piece?)))))
+    let Call { app, caller, .. } = call.clone();
+    Ok(call.many(pieces.map(move |piece| {
+        app.gate.allow(&caller, Level::Root)?;
+        Ok(response(piece?))
+    })))
 }
 
 /// `Downgrade`.

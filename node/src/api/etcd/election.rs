@@ -124,13 +124,22 @@ async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -
     // The key of a client must not be too long.
     range::keys(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
     let (gate, keyspace) = (&call.app.gate, &call.app.keyspace);
-    gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()))?;
+    let allow = || gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
+    allow()?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
     let _aside = call.app.admission.await_others(call.caller.address)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
-    let request = LockRequest { name, lease, value, wait: None, timeout: LONGEST_WAIT };
+    let request = LockRequest {
+        name: name.clone(),
+        author: call.caller.author.clone(),
+        lease,
+        value,
+        wait: None,
+        timeout: LONGEST_WAIT,
+    };
+    let locked = gate.while_allowed(allow, keyspace.lock(&request));
     // A client that hangs or is cut off does not cancel its call at the deadline.
-    let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), keyspace.lock(&request)).await;
+    let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
-    locked?.ok_or(Status::TIMEOUT)
+    locked??.ok_or(Status::TIMEOUT)
 }

@@ -8,7 +8,7 @@ use crate::api::gate::Denial;
 use crate::kv::service::STOPPING;
 use crate::kv::txn::TxnError;
 use crate::kv::users::UserError;
-use crate::kv::{ReadError, Rejection, WriteError};
+use crate::kv::{AccessError, ReadError, Rejection, WriteError};
 
 pub(in crate::api) fn unknown_method(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))
@@ -29,12 +29,23 @@ impl From<Overloaded> for Status {
 impl From<Denial> for Status {
     fn from(denial: Denial) -> Self {
         match denial {
-            Denial::Anonymous => Self::EMPTY_USER,
-            Denial::Unproven => Self::INVALID_TOKEN,
+            Denial::Access(error) => error.into(),
             Denial::Forbidden(_) => Self::DENIED,
             Denial::Invalid(why) => Self::new(Code::InvalidArgument, why),
             Denial::Overloaded => Self::OVERLOADED,
             Denial::Read(error) => error.into(),
+        }
+    }
+}
+
+impl From<AccessError> for Status {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Anonymous => Self::EMPTY_USER,
+            AccessError::Unproven => Self::INVALID_TOKEN,
+            AccessError::UnknownCertificate | AccessError::NotRoot | AccessError::Keys | AccessError::Lease(_) => {
+                Self::DENIED
+            }
         }
     }
 }
@@ -77,6 +88,7 @@ impl From<Rejection> for Status {
                 Self::new(Code::FailedPrecondition, rejection.to_string())
             }
             Rejection::Users(error) => error.into(),
+            Rejection::Denied(error) => error.into(),
         }
     }
 }

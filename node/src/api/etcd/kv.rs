@@ -16,8 +16,8 @@ use super::range::{MOST_AT_ONCE, Query, keys};
 use super::{Call, lease};
 use crate::flags::LARGEST_VALUE;
 use crate::kv::{
-    Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step, Txn,
-    WriteError,
+    AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
+    Txn, WriteError,
 };
 use crate::storage::state::Reader;
 
@@ -73,7 +73,7 @@ pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<D
 
 /// `Compact`.
 pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
-    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, call.timeout);
+    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, &call.caller.author, call.timeout);
     match call.caller.audit(format!("compact the history before revision {}", request.revision), compacted).await {
         // An empty store begins at revision 1, which no compaction has dropped.
         Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.done()),
@@ -83,7 +83,7 @@ pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<D
 
 pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::kv::Written, Status> {
     call.app.gate.allow_write(&call.caller, &operation, call.timeout).await?;
-    Ok(call.app.keyspace.write(operation, None, call.timeout).await?)
+    Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
 }
 
 async fn alone(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
@@ -101,23 +101,31 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     if linearizable || !txn.only_reads() {
         keyspace.get_in_touch(call.timeout).await?;
     }
-    call.app.gate.allow_write(&call.caller, &Operation::Txn(txn.clone()), call.timeout).await?;
-    reads.try_each(&mut |query| call.app.gate.allow_read(&call.caller, &query.keys))?;
+    let operation = Operation::Txn(txn.clone());
+    call.app.gate.allow_write(&call.caller, &operation, call.timeout).await?;
+    let read_keys = reads.keys();
+    let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.allow_read(&call.caller, keys));
+    allow_reads()?;
     let (response, revision) = if txn.only_reads() {
         let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, Some(reader));
         let reading = Box::pin(keyspace.read(None, call.freshness(!linearizable), call.timeout, read)).await?;
+        call.app.gate.allow_write(&call.caller, &operation, call.timeout).await?;
         (reading.data, reading.revision)
     } else {
         let deadline = Instant::now() + call.timeout;
         let _hold = keyspace.hold_history(txn.oldest_read());
-        let ran = keyspace.apply_txn(txn.clone(), None, deadline).await?;
+        let ran = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
         let revision = ran.revision;
         // Most transactions read nothing in the branch that they take, and need no thread.
         match reads.respond(&txn, &ran, None) {
             Ok(response) => (response, revision),
             Err(_) => {
                 let read = move |reader: &Reader| reads.respond(&txn, &ran, Some(reader));
-                (Box::pin(keyspace.read_results(revision, deadline, read)).await?, revision)
+                let response = Box::pin(keyspace.read_results(revision, deadline, read)).await?;
+                // The log does not say which previous values the client wants, so the replicas have not checked them.
+                allow_reads()
+                    .map_err(|_| WriteError::NoResults(revision, Rejection::Denied(AccessError::Keys).into()))?;
+                (response, revision)
             }
         }
     };
@@ -218,11 +226,16 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
 }
 
 impl Reads {
-    fn try_each<E>(&self, visit: &mut impl FnMut(&Query) -> Result<(), E>) -> Result<(), E> {
-        self.branches.iter().flatten().try_for_each(|read| match read {
-            Read::Step(query) => query.as_deref().map_or(Ok(()), &mut *visit),
-            Read::Txn(nested) => nested.try_each(visit),
-        })
+    /// The keys that any branch returns.
+    fn keys(&self) -> Vec<Keys> {
+        let mut keys = Vec::new();
+        for read in self.branches.iter().flatten() {
+            match read {
+                Read::Step(query) => keys.extend(query.iter().map(|query| query.keys.clone())),
+                Read::Txn(nested) => keys.extend(nested.keys()),
+            }
+        }
+        keys
     }
 
     /// The response without its header. Without a reader, it fails if it needs one.

@@ -29,7 +29,11 @@ pub(super) fn id(number: i64) -> Option<LeaseId> {
 /// `LeaseGrant`.
 pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
     let ttl = Some(request.ttl.max(SHORTEST_TTL)).filter(|ttl| *ttl <= LONGEST_TTL).ok_or(Status::TTL_TOO_LARGE)?;
-    let granted = call.app.keyspace.grant(id(request.id), Duration::from_secs(ttl as u64), None, call.timeout).await?;
+    let granted = call
+        .app
+        .keyspace
+        .grant(id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
+        .await?;
     Ok(LeaseResponse { header: call.now(), id: granted.0.get() as i64, ttl })
 }
 
@@ -69,8 +73,8 @@ pub(super) async fn time_to_live(
     let found =
         unless_ended(call.app.keyspace.lease(id, None, if request.keys { usize::MAX } else { 0 }, call.timeout).await)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
-    call.app.gate.allow_leases(&call.caller, Access::Read, vec![id], call.timeout).await?;
     let keys = if request.keys { keys } else { Vec::new() };
+    call.app.gate.allow_leased_keys(&call.caller, id, &keys)?;
     Ok(LeaseTimeToLiveResponse {
         ttl: time.remaining.as_secs() as i64,
         granted_ttl: seconds(time.ttl),

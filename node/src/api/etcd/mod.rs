@@ -201,6 +201,8 @@ async fn admit<R>(
     let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
     let limit = if is_client_streaming(method) { STREAMED_REQUEST } else { app.max_request_size() };
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
+    // The client chooses how long its request takes to arrive.
+    app.gate.allow(&caller, level(method))?;
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),

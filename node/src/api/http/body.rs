@@ -33,7 +33,7 @@ const TRUSTED: usize = 8;
 /// bytes.
 ///
 /// A declared length over the limit is refused before the body is read. While the client sends, the request does not
-/// count as one in flight.
+/// count as one in flight. The client may lose its rights meanwhile, so they are checked again.
 pub(super) async fn read(
     app: &AppState,
     request: &HttpRequest,
@@ -56,6 +56,7 @@ pub(super) async fn read(
     let body = in_time(length, collect(payload, declared, limit, &mut share)).await?;
     aside.back()?;
     app.metrics.received(body.len());
+    super::allow_again(app, request)?;
     Ok((body, share))
 }
 

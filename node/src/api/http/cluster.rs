@@ -1,9 +1,11 @@
 //! The calls below `/cluster` that change it, and `/backup`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
+use futures_util::StreamExt;
 use muster_client::api::cluster::{ConfigValue, Revision, Transfer};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -12,6 +14,7 @@ use super::error::ApiError;
 use super::query::Query;
 use super::{answer, body, caller};
 use crate::api::AppState;
+use crate::api::gate::{Denial, Level};
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const HIGHEST_REVISION: u64 = 1 << 52;
@@ -24,8 +27,9 @@ pub(super) async fn set_config(
     name: &str,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, ConfigValue) = arguments(app, request, payload, &["value"]).await?;
-    let set = app.admin.set_config(name, &wanted.value, timeout);
-    Ok(answer::ok(&caller(request).audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
+    let caller = caller(request);
+    let set = app.admin.set_config(name, &wanted.value, &caller.author, timeout);
+    Ok(answer::ok(&caller.audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
 }
 
 /// `POST /cluster/leader/transfer`.
@@ -35,8 +39,10 @@ pub(super) async fn transfer(
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, Transfer) = arguments(app, request, payload, &["to"]).await?;
-    let (moved, to) = (app.admin.transfer(wanted.to, timeout), wanted.to.map_or("any voter".to_owned(), Into::into));
-    Ok(answer::ok(&caller(request).audit(format!("transfer the leadership to {to}"), moved).await?))
+    let caller = caller(request);
+    let (moved, to) =
+        (app.admin.transfer(wanted.to, &caller.author, timeout), wanted.to.map_or("any voter".to_owned(), Into::into));
+    Ok(answer::ok(&caller.audit(format!("transfer the leadership to {to}"), moved).await?))
 }
 
 /// `POST /cluster/revision`.
@@ -45,16 +51,22 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     if revision > HIGHEST_REVISION {
         return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {HIGHEST_REVISION}")));
     }
-    let skipped = app.keyspace.skip_to(revision, timeout);
-    Ok(answer::ok(&Revision {
-        revision: caller(request).audit(format!("raise the revision to {revision}"), skipped).await?,
-    }))
+    let caller = caller(request);
+    let skipped = app.keyspace.skip_to(revision, &caller.author, timeout);
+    Ok(answer::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
 }
 
 /// `GET /backup`. If it fails after its head, the connection breaks, and the file has no checksum.
-pub(super) async fn backup(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let caller = caller(request);
     let begun = app.admin.backup(Query::only_timeout(request)?);
-    let (revision, pieces) = caller(request).audit("make a backup", begun).await?;
+    let (revision, pieces) = caller.audit("make a backup", begun).await?;
+    app.gate.allow(&caller, Level::Root)?;
+    let app = app.clone();
+    let pieces = pieces.map(move |piece| {
+        app.gate.allow(&caller, Level::Root)?;
+        piece.map_err(Denial::Read)
+    });
     let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
     answer::revision(response.headers_mut(), revision);
     Ok(response)
@@ -72,8 +84,9 @@ pub(super) async fn remove(
     struct Nothing {}
     let id = member(id)?;
     let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
-    let removed = app.admin.remove(id, is_live, timeout);
-    caller(request).audit(format!("remove the member {id}"), removed).await?;
+    let caller = caller(request);
+    let removed = app.admin.remove(id, is_live, &caller.author, timeout);
+    caller.audit(format!("remove the member {id}"), removed).await?;
     Ok(answer::ok(&app.admin.members()))
 }
 

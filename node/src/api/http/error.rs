@@ -16,7 +16,7 @@ use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
 use crate::api::gate::Denial;
 use crate::kv::users::UserError;
-use crate::kv::{ReadError, Rejection, WriteError};
+use crate::kv::{AccessError, ReadError, Rejection, WriteError};
 use crate::ring::RingError;
 
 /// One second: an election takes less, and so does a full queue.
@@ -184,6 +184,8 @@ impl From<Rejection> for ApiError {
             ) => (ErrorCode::NotFound, None),
             Rejection::Users(UserError::InvalidName | UserError::NoKeys) => (ErrorCode::BadRequest, None),
             Rejection::Users(_) => (ErrorCode::Conflict, None),
+            Rejection::Denied(AccessError::Anonymous | AccessError::Unproven) => (ErrorCode::Unauthenticated, None),
+            Rejection::Denied(_) => (ErrorCode::Forbidden, None),
             Rejection::Compacted { oldest } => (ErrorCode::Compacted, Some(oldest)),
             Rejection::Future { .. } | Rejection::TooManyKeys => (ErrorCode::BadRequest, None),
         };
@@ -194,7 +196,7 @@ impl From<Rejection> for ApiError {
 impl From<Denial> for ApiError {
     fn from(denial: Denial) -> Self {
         let code = match denial {
-            Denial::Anonymous | Denial::Unproven => ErrorCode::Unauthenticated,
+            Denial::Access(error) => return Rejection::Denied(error).into(),
             Denial::Forbidden(_) => ErrorCode::Forbidden,
             Denial::Invalid(_) => ErrorCode::BadRequest,
             Denial::Overloaded => ErrorCode::Overloaded,

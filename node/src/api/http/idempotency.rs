@@ -1,6 +1,6 @@
 //! How a caller marks a write so that the cluster recognises a retry: a session, or an `Idempotency-Key`.
 //!
-//! A key comes with a digest of the request, so that its use for another request is noticed.
+//! A mark comes with a digest of the request, so that its use for another request is noticed.
 
 use actix_web::http::header::{HeaderMap, HeaderName};
 use crc32fast::Hasher;
@@ -9,8 +9,7 @@ use muster_client::api::session::{PARAMETER, WriteId, WriteIdError};
 
 use super::error::ApiError;
 use super::query::Query;
-use crate::kv::session::to_idempotency;
-use crate::kv::{Command, Condition, Idempotency, Lifetime, Operation, Put};
+use crate::kv::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryMark};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 /// Every node keeps the outcomes of writes that are not settled in memory. A client with 65,536 of them has a defect.
@@ -31,10 +30,10 @@ pub(super) fn of(
     headers: &HeaderMap,
     session: Option<WriteId>,
     operation: &Operation,
-) -> Result<Option<Idempotency>, ApiError> {
+) -> Result<Option<RetryMark>, ApiError> {
     match (key(headers)?, session) {
-        (None, session) => Ok(session.map(to_idempotency)),
-        (Some(key), None) => Ok(Some(Idempotency { key: key.to_owned(), digest: digest(operation) })),
+        (None, session) => Ok(session.map(|id| RetryMark::Session { id, digest: digest(operation) })),
+        (Some(key), None) => Ok(Some(RetryMark::Key(Idempotency { key: key.to_owned(), digest: digest(operation) }))),
         (Some(_), Some(_)) => Err(ApiError::bad_request("a write has a session or an Idempotency-Key, not both")),
     }
 }
@@ -139,9 +138,9 @@ mod tests {
         let given = |value: &[u8]| {
             let mut headers = HeaderMap::new();
             headers.insert(NAME, HeaderValue::from_bytes(value).unwrap());
-            of(&headers, None, &put("k", "v", Condition::Always))
+            key(&headers).map(|key| key.map(str::to_owned))
         };
-        assert_eq!(given(b"order 17").unwrap().unwrap().key, "order 17");
+        assert_eq!(given(b"order 17").unwrap().unwrap(), "order 17");
         assert!(given(&[b'x'; 128]).is_ok());
         assert!(given(&[b'x'; 129]).is_err());
         assert!(given(b"").is_err());

@@ -21,7 +21,7 @@ use crate::api::AppState;
 use crate::api::admission::Aside;
 use crate::api::gate::Level;
 use crate::kv::{
-    Freshness, Idempotency, Keys, Operation, PageQuery, Put, Reading, Rejection, Versioned, WriteError, Written,
+    Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, Rejection, RetryMark, Versioned, WriteError, Written,
 };
 
 /// 256: longer than any registered media type with its parameters. It is stored with every value.
@@ -212,13 +212,14 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
 pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
     let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
-    let compacted = app.keyspace.compact(revision, timeout);
-    let oldest_revision =
-        match caller(request).audit(format!("compact the history before revision {revision}"), compacted).await {
-            Ok(()) => revision,
-            Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
-            Err(error) => return Err(error.into()),
-        };
+    let caller = caller(request);
+    let compacted = app.keyspace.compact(revision, &caller.author, timeout);
+    let oldest_revision = match caller.audit(format!("compact the history before revision {revision}"), compacted).await
+    {
+        Ok(()) => revision,
+        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
+        Err(error) => return Err(error.into()),
+    };
     Ok(answer::ok(&Compacted { oldest_revision }))
 }
 
@@ -283,14 +284,15 @@ impl Options {
         Ok(options)
     }
 
-    /// The mark by which the cluster recognises a retry.
-    pub(super) fn mark(&self, request: &HttpRequest, operation: &Operation) -> Result<Option<Idempotency>, ApiError> {
+    /// The author of the write, and the mark by which the cluster recognises a retry.
+    pub(super) fn origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
         let mut mark = idempotency::of(request.headers(), self.session, operation)?;
-        if let (Some(mark), None, Some(user)) = (&mut mark, self.session, caller(request).name()) {
+        let author = caller(request).author;
+        if let (Some(RetryMark::Key(mark)), Some(user)) = (&mut mark, author.name()) {
             // Each user has keys of its own. No key of a caller has this character.
             mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
         }
-        Ok(mark)
+        Ok(Origin { author, mark })
     }
 }
 
@@ -304,7 +306,7 @@ pub(super) async fn write(
         Box::pin(app.keyspace.get_in_touch(options.timeout)).await?;
         Box::pin(super::let_in(app, request, Level::User)).await?;
     }
-    let idempotency = options.mark(request, &operation)?;
+    let origin = options.origin(request, &operation)?;
     app.gate.allow_write(&caller(request), &operation, options.timeout).await?;
-    Ok(app.keyspace.write(operation, idempotency, options.timeout).await?)
+    Ok(app.keyspace.write(operation, origin, options.timeout).await?)
 }

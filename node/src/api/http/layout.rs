@@ -30,8 +30,10 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     match (key, show.as_deref()) {
         (Some(key), None) => {
             app.keyspace.has_data()?;
-            app.gate.allow_keys(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()))?;
-            Ok(answer::ok(&owners(app, &key).await?))
+            let allow =
+                || app.gate.allow_keys(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()));
+            let owners = app.gate.while_allowed(allow, owners(app, &key)).await??;
+            Ok(answer::ok(&owners))
         }
         (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
         (None, None) => Ok(answer::ok(&overview(app).await?)),
@@ -50,8 +52,9 @@ pub(super) async fn forget(
 ) -> Result<HttpResponse, ApiError> {
     let id = cluster::member(id)?;
     let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
-    let forgotten = app.admin.forget(&app.ring, id, force, timeout);
-    caller(request).audit(format!("forget the ring's data of {id}"), forgotten).await?;
+    let caller = caller(request);
+    let forgotten = app.admin.forget(&app.ring, id, force, &caller.author, timeout);
+    caller.audit(format!("forget the ring's data of {id}"), forgotten).await?;
     Ok(answer::ok(&overview(app).await?))
 }
 

@@ -22,8 +22,8 @@ use crate::kv::{Holder, Keys, LeaseId, Lifetime, LockLease, LockName, LockReques
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
     let (Grant { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
-    let mark = options.mark(request, &Operation::Grant { id: None, ttl_ms: millis(ttl.0)? })?;
-    Ok(answer::ok(&Granted { id: app.keyspace.grant(None, ttl.0, mark, options.timeout).await?, ttl }))
+    let origin = options.origin(request, &Operation::Grant { id: None, ttl_ms: millis(ttl.0)? })?;
+    Ok(answer::ok(&Granted { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
 }
 
 /// `POST /leases/{id}/renew`.
@@ -40,6 +40,8 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     query.finish()?;
     let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
     app.gate.allow_leases(&caller(request), Access::Read, vec![id], timeout).await?;
+    // A key may have left the lease between the two reads.
+    app.gate.allow_leased_keys(&caller(request), id, &keys)?;
     let more = keys.len() > MAX_PAGE;
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
@@ -81,8 +83,12 @@ pub(super) async fn lock(
         app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     }
     let _aside = app.admission.await_others(request.peer_addr())?;
-    let wanted = LockRequest { name: lock, lease, value, wait: Some(wait), timeout };
-    match unless_left(request, app.keyspace.lock(&wanted)).await?? {
+    let caller = caller(request);
+    let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
+    let allow =
+        || app.gate.allow_keys(&caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(wanted.name.prefix.clone()));
+    let locked = unless_left(request, app.gate.while_allowed(allow, app.keyspace.lock(&wanted))).await?;
+    match locked?? {
         Some(holder) => Ok(held(holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
     }
@@ -102,7 +108,11 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
     let (name, token, timeout) = (name(raw_name)?, query.number("token")?, query.timeout()?);
     query.finish()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
-    match app.keyspace.unlock(&allowed(app, request, &name, Access::ReadWrite)?, token, timeout).await? {
+    match app
+        .keyspace
+        .unlock(&allowed(app, request, &name, Access::ReadWrite)?, token, &caller(request).author, timeout)
+        .await?
+    {
         Some(revision) => Ok(answer::ok(&DeleteAnswer { key: name, revision, existed: true })),
         None => {
             let message =

@@ -344,6 +344,16 @@ async fn let_in(app: &AppState, request: &HttpRequest, level: Level) -> Result<(
     Ok(())
 }
 
+/// Checks the level of a request again, after a wait.
+fn allow_again(app: &AppState, request: &HttpRequest) -> Result<(), ApiError> {
+    if app.gate.is_enabled()
+        && let Some((route, _)) = Route::of(request.uri().path())
+    {
+        app.gate.allow(&caller(request), route.level(Verb::of(request.method())))?;
+    }
+    Ok(())
+}
+
 /// Handles a request if its client may use the route.
 async fn guarded(
     app: &Arc<AppState>,

@@ -48,6 +48,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     refuse_conditions(request)?;
     let key = Bytes::from(key);
     let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
+    allowed(app, request, raw_key, Access::Read)?;
     let context = found.record.vector().to_context(&key);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
@@ -112,11 +113,13 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     let mut query = Query::parse(request.query_string())?;
     let limit = query.page()?;
     let prefix: Bytes = query.ring_key("prefix")?.unwrap_or_default().into();
-    app.gate
-        .allow_keys(&super::caller(request), Access::Read, Space::Ring, || crate::kv::Keys::Prefix(prefix.clone()))?;
+    let wanted = || crate::kv::Keys::Prefix(prefix.clone());
+    let allow = || app.gate.allow_keys(&super::caller(request), Access::Read, Space::Ring, wanted);
+    allow()?;
     let after = query.ring_key("start_after")?.map(Bytes::from);
     query.finish()?;
-    let Keys { keys, more, missing } = app.ring.list(prefix, after, limit).await;
+    let Keys { keys, more, missing } = app.ring.list(prefix.clone(), after, limit).await;
+    allow()?;
     let keys: Vec<String> = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
     let next = keys.last().filter(|_| more).cloned();
     let response = answer::ok(&RingKeys { keys, next, complete: missing.is_empty(), missing_slots: missing });
@@ -142,6 +145,7 @@ pub(super) async fn put(
     let options = write_options(request, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.max_value_size).await?;
+    allowed(app, request, raw_key, Access::Write)?;
     write(app, key, Some(value), content_type, options).await
 }
 

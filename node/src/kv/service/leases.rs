@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Keyspace;
-use crate::kv::{Idempotency, LeaseId, Operation, Outcome, ReadError, Rejection, WriteError};
+use crate::kv::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
 use crate::raft::{LeaseCall, LeaseTime};
 use crate::storage::state::State;
 
@@ -16,11 +16,11 @@ impl Keyspace {
         &self,
         id: Option<LeaseId>,
         ttl: Duration,
-        idempotency: Option<Idempotency>,
+        origin: Origin,
         timeout: Duration,
     ) -> Result<LeaseId, WriteError> {
         let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
-        match self.change(grant, idempotency, Instant::now() + timeout).await? {
+        match self.change(grant, origin, Instant::now() + timeout).await? {
             Outcome::Granted(id) => Ok(id),
             _ => Err(WriteError::IdempotencyMismatch),
         }

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::Joining;
 use super::founder::{Electorate, Next};
+use crate::kv::Author;
 use crate::members::discovery::{Claims, Settled};
 use crate::members::roster::{FounderVote, Roster};
 use crate::raft::membership::settings;
@@ -208,7 +209,7 @@ impl Joining {
             if self.replication.view.is_configured(name) {
                 continue;
             }
-            while let Err(error) = self.keyspace.configure(name, &value, SEEDING).await {
+            while let Err(error) = self.keyspace.configure(name, &value, &Author::Node, SEEDING).await {
                 warn!("the new cluster's configuration is not written yet: {error}");
                 // A full disk refuses it at once.
                 tokio::time::sleep(ROOM).await;

@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::tests::{entry, open, put};
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Idempotency, Operation};
+use crate::kv::{ClusterOperation, Command, Condition, Envelope, Idempotency, Operation};
 use crate::kv::{Keys, ReadError};
 use crate::storage::snapshot::SnapshotReader;
 
@@ -48,7 +48,7 @@ fn nth(index: u64) -> Entry {
         4 => ClusterOperation::Configure { name: format!("setting/{index}"), value: text.clone() }.into(),
         5 => Write {
             command: Command::Kv(put(&key(index), &text)),
-            idempotency: Some(Idempotency { key: format!("retry {index}"), digest: index }),
+            envelope: Envelope::Marked(Idempotency { key: format!("retry {index}"), digest: index }),
         },
         _ => put(&key(index), &text).into(),
     };

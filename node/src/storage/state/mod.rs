@@ -265,7 +265,7 @@ impl State {
         self.layout.subscribe()
     }
 
-    /// The users and roles. They change before [`Self::progress`] does.
+    /// The users and roles. They change before readers can see a later write.
     pub fn users(&self) -> watch::Receiver<Arc<Users>> {
         self.users.subscribe()
     }

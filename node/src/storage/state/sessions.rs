@@ -3,7 +3,7 @@
 //! A row holds the outcomes of 32 consecutive writes. So a batch rewrites few rows, and settled outcomes are deleted by
 //! whole rows.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::rows::{self, SESSION};
 use super::{REPLACE, StateError};
 use crate::kv::Outcome;
 use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::session::{Past, SessionOutcomes, WriteId};
+use crate::kv::session::{Past, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
 use crate::uptime::Uptime;
 
 /// Writes of a row.
@@ -27,6 +27,8 @@ pub(super) struct Sessions {
     by_id: HashMap<u128, Kept>,
     /// Each session once, with the stamp of its last write or an earlier one. The first may be forgotten next.
     by_age: BTreeSet<(u64, u128)>,
+    /// The number of sessions of each known owner.
+    by_owner: BTreeMap<SessionOwner, usize>,
     /// Those to be written with the next batch.
     touched: BTreeSet<u128>,
     /// Rows of forgotten sessions.
@@ -55,10 +57,16 @@ impl Uses {
 /// A row and its new value; `None`: removed.
 pub(super) type Change = (Vec<u8>, Option<Bytes>);
 
+/// The start of a row: the lowest number that is not settled, the stamp, and the outcomes with their places in the row.
+type RowStart = (u64, u64, Vec<(u8, Outcome)>);
+/// The rest of a row: the owner, and a digest for each outcome. Release 3.3 neither writes nor reads it.
+type RowEnd = (SessionOwner, Vec<Option<u64>>);
+
 /// A session, and its rows on disk.
 #[derive(Debug, Default)]
 struct Kept {
     session: SessionOutcomes,
+    owner: SessionOwner,
     /// Its rows, by their numbers.
     stored: BTreeSet<u64>,
     /// Rows that differ from those on disk.
@@ -74,10 +82,17 @@ impl Sessions {
             let unreadable =
                 || StateError(format!("{}: a session cannot be read; {REPLACE}", generation.dir.display()));
             let (id, at) = rows::parse_session_row(&row).ok_or_else(unreadable)?;
-            let (settled_below, stamp_ms, outcomes): (u64, u64, Vec<(u8, Outcome)>) =
-                postcard::from_bytes(&value).map_err(|_| unreadable())?;
-            let kept = sessions.by_id.entry(id).or_default();
-            let numbered = outcomes.into_iter().map(|(offset, outcome)| (at * NUMBERS + u64::from(offset), outcome));
+            let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
+            let (settled_below, stamp_ms, outcomes) = start;
+            let (owner, digests) = match end {
+                [] => RowEnd::default(),
+                end => postcard::from_bytes(end).map_err(|_| unreadable())?,
+            };
+            let mut digests = digests.into_iter();
+            let numbered = outcomes.into_iter().map(|(offset, outcome)| {
+                (at * NUMBERS + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
+            });
+            let kept = sessions.claim(id, owner);
             kept.session.restore(settled_below, stamp_ms, numbered);
             kept.stored.insert(at);
         }
@@ -87,31 +102,55 @@ impl Sessions {
         Ok(sessions)
     }
 
+    /// The owner of a session; `None`: there is no such session.
+    pub(super) fn owner(&self, session: u128) -> Option<&SessionOwner> {
+        self.by_id.get(&session).map(|kept| &kept.owner)
+    }
+
+    /// Whether an owner may open another session.
+    pub(super) fn has_room(&self, owner: &SessionOwner) -> bool {
+        owner.has_room(self.by_owner.get(owner).copied().unwrap_or(0), self.by_id.len())
+    }
+
     /// The past of a write, before it is applied.
-    pub(super) fn past(&self, write: WriteId) -> Past {
-        self.by_id.get(&write.session).map_or(Past::New, |kept| kept.session.past(write))
+    pub(super) fn past(&self, id: WriteId, digest: Option<u64>) -> Past {
+        self.by_id.get(&id.session).map_or(Past::New, |kept| kept.session.past(id, digest))
     }
 
-    /// Remembers the outcome of a write. When a session begins, all that were idle for too long are forgotten: every
-    /// replica must do so at the same entry.
-    pub(super) fn remember(&mut self, write: WriteId, outcome: Outcome, now_ms: u64) {
-        if !self.by_id.contains_key(&write.session) {
-            self.forget(now_ms);
-            self.by_age.insert((now_ms, write.session));
+    /// Remembers the outcome of a write.
+    pub(super) fn remember(&mut self, id: WriteId, owner: SessionOwner, write: SessionWrite, now_ms: u64) {
+        if !self.by_id.contains_key(&id.session) {
+            // Replicas of release 3.3 expire sessions here, and only here.
+            self.expire(now_ms);
+            self.by_age.insert((now_ms, id.session));
         }
-        let kept = self.by_id.entry(write.session).or_default();
-        kept.session.remember(write, outcome, now_ms);
-        kept.changed.insert(write.number / NUMBERS);
-        self.touched.insert(write.session);
+        let kept = self.claim(id.session, owner);
+        kept.session.remember(id, write, now_ms);
+        kept.changed.insert(id.number / NUMBERS);
+        self.touched.insert(id.session);
     }
 
-    fn forget(&mut self, now_ms: u64) {
+    /// Finds or creates a session, and gives it to `owner` unless it has one.
+    fn claim(&mut self, session: u128, owner: SessionOwner) -> &mut Kept {
+        let kept = self.by_id.entry(session).or_default();
+        if kept.owner == SessionOwner::Unknown && owner != SessionOwner::Unknown {
+            *self.by_owner.entry(owner.clone()).or_default() += 1;
+            kept.owner = owner;
+        }
+        kept
+    }
+
+    /// Forgets the sessions that were idle for too long. Every replica must do so at the same write.
+    pub(super) fn expire(&mut self, now_ms: u64) {
         let may_be_forgotten = |(stamp_ms, _): &(u64, u128)| now_ms.saturating_sub(*stamp_ms) >= REMEMBERED_MS;
         while let Some((_, id)) = self.by_age.first().copied().filter(may_be_forgotten) {
             self.by_age.pop_first();
             let Some(kept) = self.by_id.remove(&id) else { continue };
             if kept.session.is_forgotten(now_ms) {
                 self.touched.remove(&id);
+                if let Some(count @ 2..) = self.by_owner.remove(&kept.owner) {
+                    self.by_owner.insert(kept.owner, count - 1);
+                }
                 self.removed.extend(kept.stored.into_iter().map(|at| rows::session_row(id, at)));
                 self.uses.change(|uses| _ = uses.remove(&id));
             } else {
@@ -130,16 +169,18 @@ impl Sessions {
             self.uses.change(|uses| uses.extend(touched.iter().map(|id| (*id, now))));
         }
         for id in touched {
-            let Some(Kept { session, stored, changed }) = self.by_id.get_mut(&id) else { continue };
+            let Some(Kept { session, owner, stored, changed }) = self.by_id.get_mut(&id) else { continue };
             let lowest = session.settled_below() / NUMBERS;
             let open = stored.split_off(&lowest);
             let settled = std::mem::replace(stored, open);
             rows.extend(settled.into_iter().map(|at| (rows::session_row(id, at), None)));
             for at in std::mem::take(changed).split_off(&lowest) {
-                let outcomes = session.outcomes(at * NUMBERS..=at * NUMBERS + (NUMBERS - 1));
-                let outcomes: Vec<(u8, &Outcome)> =
-                    outcomes.map(|(number, outcome)| ((number % NUMBERS) as u8, outcome)).collect();
-                let value = postcard::to_stdvec(&(session.settled_below(), session.stamp_ms(), outcomes));
+                let writes = || session.outcomes(at * NUMBERS..=at * NUMBERS + (NUMBERS - 1));
+                let outcomes: Vec<_> =
+                    writes().map(|(number, write)| ((number % NUMBERS) as u8, &write.outcome)).collect();
+                let digests: Vec<_> = writes().map(|(_, write)| write.digest).collect();
+                let value =
+                    postcard::to_stdvec(&(session.settled_below(), session.stamp_ms(), outcomes, &*owner, digests));
                 let value = value.map_err(|error| StateError(error.to_string()))?;
                 rows.push((rows::session_row(id, at), Some(value.into())));
                 stored.insert(at);
@@ -151,8 +192,6 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use muster_client::api::session::{Session, Ticket};
     use proptest::prelude::*;
     use tempfile::TempDir;
@@ -161,10 +200,10 @@ mod tests {
     use super::super::{Entry, State};
     use super::*;
     use crate::kv::session::to_idempotency;
-    use crate::kv::{Command, Write};
+    use crate::kv::{Command, Envelope, Write};
 
     fn write(id: WriteId) -> Write {
-        Write { command: Command::Kv(put("k", "v")), idempotency: Some(to_idempotency(id)) }
+        Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Marked(to_idempotency(id)) }
     }
 
     fn apply(state: &State, index: u64, stamp_ms: u64, id: WriteId) -> Outcome {

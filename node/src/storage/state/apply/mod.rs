@@ -6,12 +6,14 @@
 //! An entry that changes too much for one batch takes several. Each of them stores the [`Part`] that is done. Readers
 //! use the history meanwhile, so they never see half of a write.
 
+mod access;
 mod keys;
 mod leases;
 mod retries;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -126,7 +128,7 @@ impl<'a> Applier<'a> {
         }
         match item {
             Item::Setting(name, value) => self.set(rows::row(CONFIGURATION, name), Some(value.into())),
-            Item::Users(users) => self.set(USERS.to_vec(), Some(encode(&users)?)),
+            Item::Users(users) => self.set_users(users)?,
             Item::Lease { id, ttl_ms, is_of_a_key } => drop(self.grant(Some(id), ttl_ms, is_of_a_key)?),
             Item::Key(key, found) => self.load_key(&key, found)?,
             Item::End => {}
@@ -134,7 +136,7 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// Commits the applied entries, so that readers see them. Returns whether the configuration, the layout or the users changed.
+    /// Commits the applied entries, so that readers see them. Returns whether the configuration or the layout changed.
     pub(super) fn commit(&mut self) -> Result<bool, StateError> {
         #[cfg(test)]
         if let Some(left) = &mut self.progress.crash_after {
@@ -238,15 +240,19 @@ impl<'a> Applier<'a> {
             ClusterOperation::Renew(lease) => return self.renew(*lease),
             ClusterOperation::ChangeUsers(changes) => {
                 match self.get_decoded::<Users>(USERS)?.unwrap_or_default().changed(changes) {
-                    Ok(users) => {
-                        self.set(USERS.to_vec(), Some(encode(&users)?));
-                        self.configured = true;
-                    }
+                    Ok(users) => self.set_users(users)?,
                     Err(error) => return Ok(Outcome::Rejected(Rejection::Users(error))),
                 }
             }
         }
         Ok(Outcome::Configured)
+    }
+
+    /// Publishes the users at once. The next write is checked against them, and so is every reader that can see it.
+    fn set_users(&mut self, users: Users) -> Result<(), StateError> {
+        self.set(USERS.to_vec(), Some(encode(&users)?));
+        self.state.users.send_replace(Arc::new(users));
+        Ok(())
     }
 
     fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {

@@ -1,11 +1,13 @@
 //! Applies a write once, however often it is in the log. A retry gets the outcome of the first time.
+//!
+//! That also holds if the permissions have changed in between. Otherwise an applied write would be reported as denied.
 
 use bytes::Bytes;
 
 use super::{Applier, encode};
 use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::session::{Past, WriteId, from_idempotency};
-use crate::kv::{Idempotency, Keys, Outcome, Remembered, Write};
+use crate::kv::session::{Past, SessionOwner, SessionWrite, WriteId, from_idempotency};
+use crate::kv::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
 
@@ -26,22 +28,61 @@ pub(super) struct Forgetting {
 
 impl Applier<'_> {
     pub(super) fn apply_once(&mut self, write: &Write) -> Result<Outcome, StateError> {
-        match (&write.idempotency, write.idempotency.as_ref().and_then(from_idempotency)) {
-            (_, Some(id)) => self.apply_in_session(write, id),
-            (Some(idempotency), None) => self.apply_with_key(write, idempotency),
-            (None, None) => self.apply_command(&write.command),
+        match &write.envelope {
+            Envelope::Bare => self.apply_if_allowed(write),
+            Envelope::Marked(idempotency) => match from_idempotency(idempotency) {
+                Some(id) => self.apply_in_session(write, id, SessionOwner::Unknown, None),
+                None => self.apply_with_key(write, idempotency),
+            },
+            Envelope::Authored(origin) => self.apply_authored(write, origin),
         }
     }
 
-    fn apply_in_session(&mut self, write: &Write, id: WriteId) -> Result<Outcome, StateError> {
-        match self.progress.sessions.past(id) {
+    fn apply_authored(&mut self, write: &Write, origin: &Origin) -> Result<Outcome, StateError> {
+        self.progress.sessions.expire(self.progress.applied.stamp_ms);
+        match &origin.mark {
+            None => self.apply_if_allowed(write),
+            Some(RetryMark::Key(idempotency)) => self.apply_with_key(write, idempotency),
+            Some(RetryMark::NodeSession(id)) => self.apply_in_session(write, *id, SessionOwner::Node, None),
+            Some(RetryMark::Session { id, digest }) => match self.session_owner(&origin.author, *id) {
+                Some(owner) => self.apply_in_session(write, *id, owner, Some(*digest)),
+                None => Ok(Outcome::UnknownSession),
+            },
+        }
+    }
+
+    /// A client as the owner of a write's session; `None`: the client may neither use that session nor open it.
+    fn session_owner(&self, author: &Author, id: WriteId) -> Option<SessionOwner> {
+        let needs_user = self.state.users.borrow().enabled;
+        let client = match author.name() {
+            Some(name) if needs_user => SessionOwner::User(name.to_owned()),
+            _ => SessionOwner::Unknown,
+        };
+        let may_write = match self.progress.sessions.owner(id.session) {
+            // Only its first writes open a session. A later one could be the retry of a forgotten write.
+            None => id.settled_below == 1 && self.progress.sessions.has_room(&client),
+            Some(SessionOwner::Unknown) => true,
+            Some(SessionOwner::Node) => false,
+            Some(owner @ SessionOwner::User(_)) => *owner == client || !needs_user,
+        };
+        may_write.then_some(client)
+    }
+
+    fn apply_in_session(
+        &mut self,
+        write: &Write,
+        id: WriteId,
+        owner: SessionOwner,
+        digest: Option<u64>,
+    ) -> Result<Outcome, StateError> {
+        match self.progress.sessions.past(id, digest) {
             Past::Applied(outcome) => return Ok(outcome),
-            // The sender has finished this write, so its key must not be used again.
-            Past::Settled => return Ok(Outcome::IdempotencyMismatch),
+            Past::Taken | Past::Settled => return Ok(Outcome::IdempotencyMismatch),
             Past::New => {}
         }
-        let outcome = self.apply_command(&write.command)?;
-        self.progress.sessions.remember(id, outcome.clone(), self.progress.applied.stamp_ms);
+        let outcome = self.apply_if_allowed(write)?;
+        let applied = SessionWrite { digest, outcome: outcome.clone() };
+        self.progress.sessions.remember(id, owner, applied, self.progress.applied.stamp_ms);
         Ok(outcome)
     }
 
@@ -53,7 +94,7 @@ impl Applier<'_> {
             }
             self.set(rows::expiry_row(remembered.stamp_ms, &idempotency.key), None);
         }
-        let outcome = self.apply_command(&write.command)?;
+        let outcome = self.apply_if_allowed(write)?;
         self.forget(stamp_ms)?;
         self.set(row, Some(encode(&Remembered { digest: idempotency.digest, outcome: outcome.clone(), stamp_ms })?));
         self.set(rows::expiry_row(stamp_ms, &idempotency.key), Some(Bytes::new()));

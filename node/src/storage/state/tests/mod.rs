@@ -6,7 +6,7 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Idempotency, Keys, Operation, Page, PageQuery, Put};
+use crate::kv::{ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put};
 
 mod engine;
 mod history;
@@ -42,7 +42,7 @@ fn plain(operation: impl Into<Write>) -> Write {
 }
 
 fn keyed(operation: Operation, key: &str, digest: u64) -> Write {
-    Write { command: Command::Kv(operation), idempotency: Some(Idempotency { key: key.into(), digest }) }
+    Write { command: Command::Kv(operation), envelope: Envelope::Marked(Idempotency { key: key.into(), digest }) }
 }
 
 pub(super) fn entry(index: u64, stamp_ms: u64, writes: Vec<Write>) -> Entry {

@@ -120,7 +120,7 @@ impl Model {
 
     pub(super) fn apply(&mut self, write: &Write, position: Position, now: u64) -> Outcome {
         self.results.clear();
-        if let Some(idempotency) = &write.idempotency
+        if let Envelope::Marked(idempotency) = &write.envelope
             && let Some((digest, outcome, stamp)) = self.remembered.get(&idempotency.key)
             && now < stamp + REMEMBERED_MS
         {
@@ -132,7 +132,7 @@ impl Model {
             Command::Cluster(operation) => self.administer(operation, position).map(|()| Outcome::Configured),
         };
         let outcome = outcome.unwrap_or_else(Outcome::Rejected);
-        if let Some(idempotency) = &write.idempotency {
+        if let Envelope::Marked(idempotency) = &write.envelope {
             self.remembered.insert(idempotency.key.clone(), (idempotency.digest, outcome.clone(), now));
         }
         outcome

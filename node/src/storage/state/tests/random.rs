@@ -153,7 +153,8 @@ impl Run {
             _ => Operation::Put(self.put(), condition).into(),
         };
         let key = self.one_in(8).then(|| format!("retry {}", self.dice.random_range(0..3)));
-        Write { idempotency: key.map(|key| Idempotency { key, digest: self.dice.random_range(0..2) }), ..write }
+        let mark = key.map(|key| Idempotency { key, digest: self.dice.random_range(0..2) });
+        Write { envelope: mark.map_or(Envelope::Bare, Envelope::Marked), ..write }
     }
 
     fn note(&mut self, situation: &'static str) {

@@ -1,0 +1,66 @@
+//! Checks the [permissions](crate::kv::access) of a write, against the users and leases at its place in the log.
+//!
+//! After a crash in the middle of a write, the check runs again and has the same result. A write that takes several
+//! batches changes no users, and attaches only keys that its author may write.
+
+use muster_client::api::users::{Access, Space};
+
+use super::Applier;
+use crate::kv::access::Needs;
+use crate::kv::users::Users;
+use crate::kv::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Write};
+use crate::storage::state::StateError;
+use crate::storage::state::rows::{self, Leased};
+
+impl Applier<'_> {
+    pub(super) fn apply_if_allowed(&mut self, write: &Write) -> Result<Outcome, StateError> {
+        if let Envelope::Authored(origin) = &write.envelope
+            && let Some(error) = self.access_error(&origin.author, &write.command)?
+        {
+            return Ok(Outcome::Rejected(Rejection::Denied(error)));
+        }
+        self.apply_command(&write.command)
+    }
+
+    fn access_error(&self, author: &Author, command: &Command) -> Result<Option<AccessError>, StateError> {
+        let users = self.state.users.borrow();
+        let name = match author.limited(&users) {
+            Ok(Some(name)) => name,
+            Ok(None) => return Ok(None),
+            Err(error) => return Ok(Some(error)),
+        };
+        let needs = match command {
+            Command::Kv(operation) => Needs::of(operation),
+            Command::Cluster(_) => None,
+        };
+        let Some(needs) = needs else { return Ok(Some(AccessError::NotRoot)) };
+        if !needs.permissions().all(|wanted| users.allows(name, &wanted)) {
+            return Ok(Some(AccessError::Keys));
+        }
+        for lease in needs.leases {
+            if !self.may_write_keys_of(lease, &users, name)? {
+                return Ok(Some(AccessError::Lease(lease)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads at most one key for each permission, because all writes wait for this check.
+    fn may_write_keys_of(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
+        let covering = |key: &[u8]| users.granted(name, Access::Write, Space::Kv).find(|keys| keys.contains(key));
+        match self.lease(lease)?.map(|lease| lease.keys) {
+            None | Some(Leased::None) => return Ok(true),
+            Some(Leased::One(key)) => return Ok(covering(&key).is_some()),
+            Some(Leased::InRows) => {}
+        }
+        let prefix = rows::leased_prefix(lease);
+        let mut unchecked = rows::range(&prefix, &Keys::ALL, None);
+        while !unchecked.is_empty()
+            && let Some((row, _)) = self.take_rows(&mut unchecked, 1)?.pop()
+        {
+            let Some(covered) = covering(&row[prefix.len()..]) else { return Ok(false) };
+            unchecked.start = rows::range(&prefix, covered, None).end;
+        }
+        Ok(true)
+    }
+}
