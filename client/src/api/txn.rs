@@ -13,9 +13,6 @@ use super::kv::{Item, Page, Value};
 use super::lease::LeaseId;
 use super::quantity::Span;
 
-/// The most conditions, and the most operations of each branch. etcd has the same limit.
-pub const MAX_OPERATIONS: usize = 128;
-
 /// Body of `POST /txn`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

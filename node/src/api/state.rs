@@ -12,7 +12,7 @@ use super::admission::Admission;
 use super::etcd::Etcd;
 use super::gate::Gate;
 use super::http::Metrics;
-use crate::flags::Flags;
+use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
 use crate::kv::service::Keyspace;
 use crate::parts::Parts;
 use crate::ring::Ring;
@@ -21,13 +21,23 @@ use crate::ring::Ring;
 /// values.
 const RESPONSE_BUDGET: usize = 256 << 20;
 
+/// The limits of an API for writes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WriteLimits {
+    /// The bytes of a value.
+    pub(super) value_size: usize,
+    /// The conditions of a transaction, and the operations of each branch.
+    pub(super) txn_operations: usize,
+}
+
 /// Shared by all workers.
 #[derive(Debug)]
 pub(crate) struct AppState {
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) ring: Arc<Ring>,
     pub(super) admin: Arc<Admin>,
-    pub(super) max_value_size: usize,
+    pub(super) limits: WriteLimits,
+    pub(super) etcd_limits: WriteLimits,
     pub(super) gate: Gate,
     pub(super) etcd: Etcd,
     pub(super) admission: Admission,
@@ -46,16 +56,24 @@ impl AppState {
     /// The longest transaction, or request of etcd's API: one of the largest values, and 512 KiB more. By default that is
     /// etcd's limit.
     pub(super) fn max_request_size(&self) -> usize {
-        self.max_value_size + (512 << 10)
+        self.limits.value_size + (512 << 10)
     }
 
     pub(crate) fn new(parts: &Parts, flags: &Flags) -> Self {
-        let max_value_size = usize::try_from(flags.max_value_size.0).unwrap_or(usize::MAX);
+        let max_value_size =
+            usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
+        let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };
+        let etcd_limits = match flags.max_value_size {
+            Some(_) => limits,
+            // etcd limits only the request, and Kubernetes stores values of more than 1 MiB.
+            None => WriteLimits { value_size: usize::MAX, ..limits },
+        };
         Self {
             keyspace: parts.keyspace.clone(),
             ring: parts.ring.ring.clone(),
             admin: parts.admin.clone(),
-            max_value_size,
+            limits,
+            etcd_limits,
             gate: Gate::new(parts.keyspace.clone()),
             etcd: Etcd::new(flags.tls.tls_cert.is_some()),
             admission: Admission::new(max_value_size),

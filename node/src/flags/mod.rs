@@ -22,6 +22,9 @@ use crate::recovery::Recover;
 
 pub use value::{LARGEST_VALUE, LONGEST_NAME, Listen};
 
+/// The largest value of Muster's API without `--max-value-size`.
+pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
+
 /// The Muster server: keeps a copy of the data, replicates it with other nodes, and serves it over HTTP.
 ///
 /// Every flag can also be set in the environment (MUSTER_ and the flag in capitals) or in a TOML file (--config). A
@@ -128,11 +131,17 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
     pub election_timeout: Span,
 
-    /// The largest value that can be written, up to 16MiB. 1MiB by default, because a value is held in memory several
-    /// times on its way through the cluster. Keep larger data in a file store.
-    #[arg(long, env = "MUSTER_MAX_VALUE_SIZE", value_name = "SIZE", default_value = "1MiB",
-          value_parser = value::value_size)]
-    pub max_value_size: Size,
+    /// The largest value that can be written over either API, up to 16MiB. By default, Muster's API takes 1MiB, and
+    /// etcd's API takes requests of 1.5MiB like etcd. A value is held in memory several times on its way through the
+    /// cluster, so keep larger data in a file store.
+    #[arg(long, env = "MUSTER_MAX_VALUE_SIZE", value_name = "SIZE", value_parser = value::value_size)]
+    pub max_value_size: Option<Size>,
+
+    /// The most conditions of a transaction, and the most operations in each of its branches, up to 16384. 128 by
+    /// default, as in etcd, because other writes wait while a transaction is applied.
+    #[arg(long, env = "MUSTER_MAX_TXN_OPS", value_name = "N", default_value = "128",
+          value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    pub max_txn_ops: u16,
 
     /// The cache for data that is read, at least 1MiB. 64MiB by default: enough for the frequently used data of a small
     /// cluster.
@@ -247,7 +256,8 @@ impl Flags {
                  fails; the default is 300ms"
             ));
         }
-        if snapshot_every < max_value_size {
+        let max_value_size = max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE);
+        if *snapshot_every < max_value_size {
             return Some(format!(
                 "--snapshot-every {snapshot_every} is less than --max-value-size {max_value_size}: every write could \
                  need a snapshot; raise --snapshot-every or lower --max-value-size"
@@ -282,7 +292,7 @@ mod tests {
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
         assert_eq!(flags.replace_after.to_string(), "5m");
         assert_eq!((flags.heartbeat.to_string(), flags.election_timeout.to_string()), ("50ms".into(), "300ms".into()));
-        assert_eq!((flags.max_value_size.0, flags.cache_size.0), (1 << 20, 64 << 20));
+        assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, 128, 64 << 20));
         assert!(!flags.name.is_empty() && flags.registry_address.is_empty() && flags.join.is_empty());
     }
 

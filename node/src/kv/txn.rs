@@ -12,12 +12,16 @@
 
 use std::cell::Cell;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use muster_client::api::txn::{MAX_OPERATIONS, Relation};
+use muster_client::api::txn::Relation;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Keys, Page, PageQuery, Put, Versioned};
+
+/// 128 levels of nested transactions fit on the stack. Replicas decode no more than that.
+const MAX_DEPTH: usize = 128;
 
 /// A transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,9 +114,11 @@ pub enum StepResult {
 /// Why a transaction is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TxnError {
-    /// It has too many conditions or steps.
-    #[error("a transaction has at most {MAX_OPERATIONS} conditions, and as many operations in each branch")]
-    TooMany,
+    /// It has more conditions or steps than this limit.
+    #[error(
+        "a transaction has at most {0} conditions, and as many operations in each branch; --max-txn-ops sets the limit"
+    )]
+    TooMany(usize),
     /// A branch puts this key, and also puts or deletes it in another step.
     #[error("a branch changes the key `{}` twice; remove the other put or delete that covers it", .0.escape_ascii())]
     Duplicate(Bytes),
@@ -162,29 +168,38 @@ impl Txn {
     }
 
     /// Checks the size of all branches, and that none changes a key twice.
-    pub fn check(&self) -> Result<(), TxnError> {
-        self.checked_steps(MAX_OPERATIONS).map(drop)
+    pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
+        if !self.fits(max_operations, MAX_DEPTH) {
+            return Err(TxnError::TooMany(max_operations));
+        }
+        self.distinct_steps().map(drop)
     }
 
-    /// The steps of all branches. Each level of nesting has the room that the levels above have left.
-    fn checked_steps(&self, room: usize) -> Result<Vec<&Step>, TxnError> {
+    /// Each level of nesting has the room that the levels above have left.
+    fn fits(&self, room: usize, levels: usize) -> bool {
         let largest = self.compares.len().max(self.then.len()).max(self.otherwise.len());
-        let room = room.checked_sub(largest).ok_or(TxnError::TooMany)?;
+        let Some(room) = room.checked_sub(largest) else { return false };
+        self.then.iter().chain(&self.otherwise).all(|step| match step {
+            Step::Txn(nested) => levels > 0 && nested.fits(room, levels - 1),
+            Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
+        })
+    }
+
+    /// The steps of all branches, unless a branch changes a key twice.
+    fn distinct_steps(&self) -> Result<Vec<&Step>, TxnError> {
         let mut all = Vec::new();
         for branch in [&self.then, &self.otherwise] {
-            let mut earlier: Vec<&Step> = Vec::new();
-            for step in branch {
-                let own = if let Step::Txn(nested) = step { nested.checked_steps(room)? } else { vec![step] };
-                for (one, other) in own.iter().flat_map(|own| earlier.iter().flat_map(move |e| [(own, e), (e, own)])) {
-                    if let Step::Put(put) = one
-                        && other.writes(&put.key)
-                    {
-                        return Err(TxnError::Duplicate(put.key.clone()));
-                    }
+            let mut placed = Vec::new();
+            for (place, step) in branch.iter().enumerate() {
+                match step {
+                    Step::Txn(nested) => placed.extend(nested.distinct_steps()?.into_iter().map(|step| (place, step))),
+                    step => placed.push((place, step)),
                 }
-                earlier.extend(own);
             }
-            all.extend(earlier);
+            if let Some(key) = changed_twice(&placed) {
+                return Err(TxnError::Duplicate(key.clone()));
+            }
+            all.extend(placed.into_iter().map(|(_, step)| step));
         }
         Ok(all)
     }
@@ -249,11 +264,29 @@ impl Txn {
     }
 }
 
+/// A key that one place of a branch puts, and that another place puts or deletes. The steps of a nested transaction
+/// share a place.
+fn changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
+    let mut puts = BTreeMap::new();
+    for (place, step) in steps {
+        if let Step::Put(put) = step
+            && puts.insert(&put.key, place).is_some_and(|other| other != place)
+        {
+            return Some(&put.key);
+        }
+    }
+    steps.iter().find_map(|(place, step)| {
+        let Step::Delete(keys) = step else { return None };
+        let mut covered = puts.range::<&Bytes, _>(keys.start()..).take_while(|(key, _)| keys.contains(key));
+        covered.find(|(_, other)| **other != place).map(|(key, _)| *key)
+    })
+}
+
 /// Decodes a nested transaction. It refuses more levels than a valid one has, because they could overflow the stack.
 fn nested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
     thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
     let depth = DEPTH.get();
-    if depth >= MAX_OPERATIONS {
+    if depth >= MAX_DEPTH {
         return Err(serde::de::Error::custom("a transaction is nested too deeply"));
     }
     DEPTH.set(depth + 1);
@@ -279,27 +312,29 @@ mod tests {
         let delete = |prefix: &'static str| Step::Delete(Keys::Prefix(prefix.into()));
         let either = || Step::Txn(txn(vec![put("a")], vec![put("a")]));
         for valid in [vec![put("a"), put("b")], vec![delete("a"), delete("")], vec![either(), put("b")]] {
-            assert_eq!(txn(valid.clone(), valid).check(), Ok(()));
+            assert_eq!(txn(valid.clone(), valid).check(128), Ok(()));
         }
         for twice in [[put("a"), put("a")], [put("a"), delete("")], [delete("a"), put("a")], [either(), put("a")]] {
-            assert_eq!(txn(Vec::new(), twice.to_vec()).check(), Err(TxnError::Duplicate("a".into())));
+            assert_eq!(txn(Vec::new(), twice.to_vec()).check(128), Err(TxnError::Duplicate("a".into())));
         }
     }
 
     #[test]
     fn nested_transactions_share_the_limit() {
         let reads = |count| vec![Step::Read(Keys::ALL.into()); count];
-        assert_eq!(txn(reads(128), reads(128)).check(), Ok(()));
-        assert_eq!(txn(reads(129), reads(0)).check(), Err(TxnError::TooMany));
+        assert_eq!(txn(reads(128), reads(128)).check(128), Ok(()));
+        assert_eq!(txn(reads(129), reads(0)).check(128), Err(TxnError::TooMany(128)));
         let nest = |inner| txn(vec![Step::Txn(txn(reads(inner), reads(0)))], reads(100));
-        assert_eq!((nest(28).check(), nest(29).check()), (Ok(()), Err(TxnError::TooMany)));
+        assert_eq!((nest(28).check(128), nest(29).check(128)), (Ok(()), Err(TxnError::TooMany(128))));
     }
 
     #[test]
     fn deep_nesting_is_refused_when_it_is_decoded() {
         // No compares, one step, which is a transaction; at the end, the empty branches.
         let nested = |depth: usize| [[0, 1, 3].repeat(depth), vec![0; 3 + depth]].concat();
-        assert_eq!(postcard::from_bytes::<Txn>(&nested(MAX_OPERATIONS)).unwrap().check(), Ok(()));
+        assert_eq!(postcard::from_bytes::<Txn>(&nested(MAX_DEPTH)).unwrap().check(128), Ok(()));
+        let deepest = postcard::from_bytes(&nested(MAX_DEPTH)).unwrap();
+        assert!(txn(vec![Step::Txn(deepest)], Vec::new()).check(1_000).is_err(), "no replica could decode it");
         assert!(postcard::from_bytes::<Txn>(&nested(1_000_000)).is_err());
         assert!(postcard::from_bytes::<Txn>(&nested(1)).is_ok());
     }

@@ -32,6 +32,9 @@ pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, 
 
 /// `Campaign`.
 pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    if request.value.len() > call.app.etcd_limits.value_size {
+        return Err(Status::TOO_LARGE);
+    }
     let Holder { token, lease, key, .. } = acquire(call, &request, Some(request.value.clone())).await?;
     let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
     Ok(CampaignResponse { header: call.now(), leader })

@@ -53,7 +53,7 @@ impl From<AccessError> for Status {
 impl From<TxnError> for Status {
     fn from(error: TxnError) -> Self {
         match error {
-            TxnError::TooMany => Self::TOO_MANY_OPERATIONS,
+            TxnError::TooMany(_) => Self::TOO_MANY_OPERATIONS,
             TxnError::Duplicate(_) => Self::DUPLICATE_KEY,
         }
     }

@@ -9,7 +9,10 @@ use muster_etcd::messages::{
 
 use super::{Codec, kv, permission};
 use crate::api::login::{self, Logins};
+use crate::api::state::WriteLimits;
 use crate::kv::users::{Secrets, UserChange, Users};
+
+const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 
 /// The data of a stream, in pieces, and the same bytes as JSON.
 pub(crate) fn request(bytes: &[u8]) {
@@ -32,7 +35,7 @@ fn message_of(codec: Codec, bytes: Bytes) {
     assert_eq!(grpc::decode(grpc::frame(&request).slice(5..)).as_ref(), Ok(&request));
     assert_eq!(Codec::Json.decode(request.to_json().into()).as_ref(), Ok(&request));
     // Every replica must decode the same transaction from the log.
-    if let Ok((txn, _)) = kv::checked(request) {
+    if let Ok((txn, _)) = kv::checked(request, LIMITS) {
         assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&txn).unwrap()), Ok(txn));
     }
 }
@@ -46,7 +49,7 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
     let inner = TxnRequest { compare, success: vec![put.into(), range.into()], failure: Vec::new() };
     let delete = DeleteRangeRequest { key, range_end, prev_kv: true };
     let outer = TxnRequest { compare: Vec::new(), success: vec![inner.clone().into()], failure: vec![delete.into()] };
-    assert!(kv::checked(outer.clone()).is_ok());
+    assert!(kv::checked(outer.clone(), LIMITS).is_ok());
     vec![grpc::frame(&inner).into(), grpc::frame(&outer).into(), inner.to_json(), outer.to_json(), b"500m".into()]
 }
 

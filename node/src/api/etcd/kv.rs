@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_client::api::txn::{MAX_OPERATIONS, Relation};
+use muster_client::api::txn::Relation;
 use muster_etcd::Status;
 use muster_etcd::messages::{
     self as pb, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Done, Header,
@@ -14,15 +14,15 @@ use tokio::time::Instant;
 
 use super::range::{MOST_AT_ONCE, Query, keys};
 use super::{Call, lease};
-use crate::flags::LARGEST_VALUE;
+use crate::api::state::WriteLimits;
 use crate::kv::{
     AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
     Txn, WriteError,
 };
 use crate::storage::state::Reader;
 
-/// 1,024 compares and operations on all levels together. The check for duplicate keys takes quadratic time.
-const MOST_IN_ALL: usize = 1_024;
+/// All levels of a transaction together may have eight times the limit of one branch. Its results take quadratic time.
+const ALL_LEVELS_FACTOR: usize = 8;
 
 /// The reads of a transaction's steps. It has the shape of the transaction.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ async fn store(call: &Call, request: PutRequest) -> Result<PutResponse, Status> 
         let (header, only) = Box::pin(alone(call, request.into())).await?;
         return Ok(PutResponse { header, ..only.response_put.unwrap_or_default() });
     }
-    let written = write(call, checked_put(&request)?.into()).await?;
+    let written = write(call, checked_put(&request, call.app.etcd_limits)?.into()).await?;
     Ok(PutResponse { header: call.header(written.revision), prev_kv: None })
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let is_serializable = |op: &RequestOp| op.request_range.as_ref().is_some_and(|range| range.serializable);
     let linearizable = !request.success.iter().chain(&request.failure).all(is_serializable)
         || request.success.len() + request.failure.len() == 0;
-    let (txn, reads) = checked(request)?;
+    let (txn, reads) = checked(request, call.app.etcd_limits)?;
     let (txn, keyspace) = (Arc::new(txn), &call.app.keyspace);
     if linearizable || !txn.only_reads() {
         keyspace.get_in_touch(call.timeout).await?;
@@ -133,28 +133,29 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
 }
 
 /// Checks a transaction, and translates it for the keyspace.
-pub(super) fn checked(request: TxnRequest) -> Result<(Txn, Reads), Status> {
-    let (txn, reads) = translate(request, MAX_OPERATIONS, &Cell::new(MOST_IN_ALL))?;
-    txn.check()?;
+pub(super) fn checked(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, Reads), Status> {
+    let (txn, reads) = translate(request, limits, &Cell::new(ALL_LEVELS_FACTOR * limits.txn_operations))?;
+    txn.check(limits.txn_operations)?;
     Ok((txn, reads))
 }
 
-fn translate(request: TxnRequest, room: usize, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
+fn translate(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
     let TxnRequest { compare: compares, success, failure } = request;
-    let room =
-        room.checked_sub(compares.len().max(success.len()).max(failure.len())).ok_or(Status::TOO_MANY_OPERATIONS)?;
+    let largest = compares.len().max(success.len()).max(failure.len());
+    let room = limits.txn_operations.checked_sub(largest).ok_or(Status::TOO_MANY_OPERATIONS)?;
+    let limits = WriteLimits { txn_operations: room, ..limits };
     left.set(
         left.get().checked_sub(compares.len() + success.len() + failure.len()).ok_or(Status::TOO_MANY_OPERATIONS)?,
     );
     let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
     let branch = |operations: Vec<RequestOp>| {
-        operations.into_iter().map(|op| step(op, room, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
+        operations.into_iter().map(|op| step(op, limits, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
     };
     let ((then, first), (otherwise, second)) = (branch(success)?, branch(failure)?);
     Ok((Txn { compares, then, otherwise }, Reads { branches: [first, second] }))
 }
 
-fn step(operation: RequestOp, room: usize, left: &Cell<usize>) -> Result<(Step, Read), Status> {
+fn step(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result<(Step, Read), Status> {
     let old_values = |wanted: bool, key: Bytes, range_end: Bytes| {
         let query =
             wanted.then(|| Query::new(RangeRequest { key, range_end, ..RangeRequest::default() }).map(Box::new));
@@ -169,25 +170,25 @@ fn step(operation: RequestOp, room: usize, left: &Cell<usize>) -> Result<(Step, 
             )
         }
         RequestOp { request_put: Some(put), .. } => {
-            (Step::Put(checked_put(&put)?), old_values(put.prev_kv, put.key, Bytes::new())?)
+            (Step::Put(checked_put(&put, limits)?), old_values(put.prev_kv, put.key, Bytes::new())?)
         }
         RequestOp { request_delete_range: Some(delete), .. } => (
             Step::Delete(keys(&delete.key, &delete.range_end)?),
             old_values(delete.prev_kv, delete.key, delete.range_end)?,
         ),
         RequestOp { request_txn: Some(nested), .. } => {
-            translate(*nested, room, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
+            translate(*nested, limits, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
         }
         _ => return Err(Status::NO_KEY),
     })
 }
 
-fn checked_put(request: &PutRequest) -> Result<Put, Status> {
+fn checked_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status> {
     let key = keys(&request.key, &Bytes::new())?.start().clone();
     let value = match (request.ignore_value, request.value.len()) {
         (true, 0) => None,
         (true, _) => return Err(Status::VALUE_PROVIDED),
-        (false, length) if length as u64 > LARGEST_VALUE => return Err(Status::TOO_LARGE),
+        (false, length) if length > limits.value_size => return Err(Status::TOO_LARGE),
         (false, _) => Some(request.value.clone()),
     };
     let lifetime = match (request.ignore_lease, lease::id(request.lease)) {

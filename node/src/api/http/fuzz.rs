@@ -4,7 +4,10 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::query::Query;
 use super::{Route, condition, idempotency, txn};
+use crate::api::state::WriteLimits;
 use crate::kv::{Condition, Operation};
+
+const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 
 /// A query, and values of the headers that we read.
 pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
@@ -27,7 +30,7 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
 
 /// The body of a transaction. If the node accepts it, every replica must decode the same one from the log.
 pub(crate) fn transaction(body: &[u8]) {
-    let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::checked(given, 64)) else { return };
+    let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::checked(given, LIMITS)) else { return };
     let logged = postcard::to_stdvec(&txn).expect("it can be encoded");
     assert_eq!(postcard::from_bytes(&logged).as_ref(), Ok(&txn));
     for holds in [true, false] {
@@ -43,7 +46,7 @@ pub(crate) fn transaction_samples() -> Vec<Vec<u8>> {
         r#"{"if":[{"key":"a","value":"MQ=="}],"then":[{"delete":{"key":"a"}},{"delete_prefix":{"prefix":"b"}}]}"#,
         r#"{"then":[{"put":{"key":"a","value":"","lease":"00000000000000ff","content_type":"a/b"}},{"get":{"key":"a"}}]}"#,
     ];
-    let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::checked(given, 64).is_ok());
+    let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::checked(given, LIMITS).is_ok());
     assert_eq!(samples.iter().find(|body| !is_valid(body)), None);
     samples.map(|body| body.as_bytes().to_vec()).to_vec()
 }

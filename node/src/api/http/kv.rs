@@ -119,7 +119,7 @@ pub(super) async fn put(
     let condition = condition::of_write(request.headers())?;
     let content_type = content_type(request)?.map(Into::into);
     // Held until the write is answered, because the bytes are in memory until then.
-    let (value, _share) = body::read(app, request, payload, app.max_value_size).await?;
+    let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     let operation = Operation::Put(Put { content_type, lifetime, ..Put::new(key.clone(), value) }, condition);
     let Written { revision, existed } = write(app, request, operation, options).await?;
     let created = existed == 0;

@@ -78,6 +78,9 @@ pub(super) async fn lock(
     };
     let value = txn::value(value, text)?;
     let wait = query::wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
+    if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
+        return Err(ApiError::too_large(app.limits.value_size));
+    }
     let lock = allowed(app, request, &name, Access::ReadWrite)?;
     if let LockLease::Given(id) = lease {
         app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;

@@ -144,7 +144,7 @@ pub(super) async fn put(
     let content_type = content_type(request)?;
     let options = write_options(request, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
-    let (value, _share) = body::read(app, request, payload, app.max_value_size).await?;
+    let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     allowed(app, request, raw_key, Access::Write)?;
     write(app, key, Some(value), content_type, options).await
 }

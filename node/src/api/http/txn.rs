@@ -13,6 +13,7 @@ use super::error::ApiError;
 use super::kv::{self, Options};
 use super::{answer, body, caller, lease, query};
 use crate::api::AppState;
+use crate::api::state::WriteLimits;
 use crate::kv::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
 /// `POST /txn`.
@@ -22,7 +23,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let (body, _share) = body::read(app, request, payload, longest).await?;
     // An empty body is not the empty transaction: the client's pipeline may have failed.
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
-    let txn = Arc::new(checked(given, app.max_value_size)?);
+    let txn = Arc::new(checked(given, app.limits)?);
     let operation = Operation::Txn(txn.clone());
     app.gate.allow_write(&caller(request), &operation, options.timeout).await?;
     let origin = options.origin(request, &operation)?;
@@ -50,13 +51,14 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     })
 }
 
-/// Checks a transaction whose values may have up to `max_value` bytes.
-pub(super) fn checked(given: json::Txn, max_value: usize) -> Result<Txn, ApiError> {
-    let steps =
-        |branch: Vec<_>| branch.into_iter().map(|operation| step(operation, max_value)).collect::<Result<_, _>>();
+/// Checks a transaction, and translates it.
+pub(super) fn checked(given: json::Txn, limits: WriteLimits) -> Result<Txn, ApiError> {
+    let steps = |branch: Vec<_>| {
+        branch.into_iter().map(|operation| step(operation, limits.value_size)).collect::<Result<_, _>>()
+    };
     let compares = given.conditions.into_iter().map(compare).collect::<Result<_, _>>()?;
     let txn = Txn { compares, then: steps(given.then)?, otherwise: steps(given.otherwise)? };
-    txn.check().map_err(|error| ApiError::bad_request(error.to_string()))?;
+    txn.check(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(txn)
 }
 

@@ -128,7 +128,7 @@ impl Run {
         let compares = (0..self.dice.random_range(0..3)).map(|_| compare(self)).collect();
         let [then, otherwise] = [(); 2].map(|()| (0..self.dice.random_range(0..6)).map(|_| step(self)).collect());
         let txn = Txn { compares, then, otherwise };
-        if txn.check().is_ok() { txn } else { self.txn(depth) }
+        if txn.check(128).is_ok() { txn } else { self.txn(depth) }
     }
 
     fn write(&mut self) -> Write {
