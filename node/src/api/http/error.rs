@@ -30,16 +30,27 @@ pub(super) struct ApiError {
     outcome: Option<Outcome>,
     /// The key's modify revision, for the `ETag` of a failed condition.
     current: Option<u64>,
+    /// For the header `Muster-Revision`.
+    revision: Option<u64>,
     oldest_revision: Option<u64>,
     allow: Option<&'static str>,
     /// For the log, never for the client.
-    cause: Option<String>,
+    cause: Option<Box<str>>,
 }
 
 impl ApiError {
     pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let message = message.into();
-        Self { code, message, outcome: None, current: None, oldest_revision: None, allow: None, cause: None }
+        Self {
+            code,
+            message,
+            outcome: None,
+            current: None,
+            revision: None,
+            oldest_revision: None,
+            allow: None,
+            cause: None,
+        }
     }
 
     /// The request is malformed, so sending it again does not help.
@@ -73,6 +84,11 @@ impl ApiError {
         Self { current, ..Self::new(ErrorCode::ConditionFailed, message) }
     }
 
+    /// Names a revision that includes the state which caused the error. Later reads of the client can wait for it.
+    pub(super) fn at_revision(self, revision: u64) -> Self {
+        Self { revision: Some(revision), ..self }
+    }
+
     /// A body over the limit.
     pub(super) fn too_large(limit: usize) -> Self {
         let limit = Size(limit as u64);
@@ -104,7 +120,7 @@ impl ApiError {
     }
 
     /// A defect or a broken disk. The client is told no details.
-    pub(super) fn internal(cause: impl Into<String>) -> Self {
+    pub(super) fn internal(cause: impl Into<Box<str>>) -> Self {
         let message = "this node failed, and its log says why; another node may answer";
         Self { cause: Some(cause.into()), ..Self::new(ErrorCode::Internal, message) }
     }
@@ -142,6 +158,9 @@ impl ApiError {
         }
         if let Some(current) = self.current {
             headers.insert(header::ETAG, answer::etag(current));
+        }
+        if let Some(revision) = self.revision {
+            answer::revision(headers, revision);
         }
         if status == StatusCode::UNAUTHORIZED {
             // With this, a browser asks its user for the password.
