@@ -5,7 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use muster_client::api::{ErrorBody, ErrorDetail, header};
-use muster_client::http::Credentials;
+use muster_client::http::{Credentials, Login};
+use reqwest::header::{AUTHORIZATION, HeaderMap};
 use reqwest::{Client, Method, RequestBuilder};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -34,7 +35,7 @@ pub struct Answer {
     pub status: u16,
     /// The body.
     pub body: Vec<u8>,
-    headers: reqwest::header::HeaderMap,
+    headers: HeaderMap,
     shown: String,
 }
 
@@ -63,6 +64,13 @@ impl Http {
     /// A client with these certificates.
     pub fn with(credentials: &Credentials) -> Self {
         Self { client: builder(credentials).timeout(TIMEOUT).build().expect("an HTTP client") }
+    }
+
+    /// A client that sends each request as this user.
+    pub fn logged_in(login: &Login) -> Self {
+        let header = (AUTHORIZATION, login.authorization().parse().expect("a header"));
+        let builder = builder(&Credentials::default()).default_headers(HeaderMap::from_iter([header]));
+        Self { client: builder.timeout(TIMEOUT).build().expect("an HTTP client") }
     }
 
     /// `GET`.

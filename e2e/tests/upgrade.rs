@@ -7,10 +7,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_client::Client;
+use muster_client::http::{Credentials, Login};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
-use muster_e2e::http::Answer;
+use muster_e2e::http::{Answer, Http};
 use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use serde_json::json;
@@ -47,12 +49,19 @@ async fn old_cluster() -> Cluster {
     cluster
 }
 
+/// The credentials of a user. A cluster without users ignores them.
+fn login(user: &str) -> Login {
+    Login::Password(user.to_owned(), "secret".to_owned())
+}
+
 /// Stops a node under load and starts it with another program. Neither plain writers at the other nodes nor users of
 /// the client library may notice it.
 async fn replaced(cluster: &mut Cluster, node: usize, program: PathBuf, step: &str) -> [History; 2] {
     let others: Vec<String> = (0..3).filter(|n| *n != node).map(|n| cluster.endpoint(n)).collect();
-    let plain = Load::plain(&cluster.http, &others, &format!("{step}/plain"), 3);
-    let client = Load::client(&cluster.client(), &format!("{step}/client"), 2);
+    let plain = Load::plain_within(&Http::logged_in(&login("writer")), &others, &format!("{step}/plain"), 3, STOP);
+    let credentials = Credentials { login: Some(login("writer")), ..Credentials::default() };
+    let client = Client::builder().endpoints(cluster.endpoints()).credentials(credentials).build().unwrap();
+    let client = Load::client(&client, &format!("{step}/client"), 2);
     plain.more_acks(50, SOON).await;
     client.more_acks(20, SOON).await;
     let status = cluster.nodes[node].process.terminate(STOP).await;
@@ -88,10 +97,25 @@ async fn serves(cluster: &Cluster, step: &str) {
     }
 }
 
-/// Adds the user root.
-async fn add_user(cluster: &Cluster, node: usize) -> Answer {
-    let change = json!({"add_user": {"user": "root", "password": "secret"}});
-    cluster.http.post(cluster.nodes[node].url("/users"), &change).send().await.unwrap()
+/// Adds the user root, whom the test uses from now on, and the user `writer`.
+async fn add_users(cluster: &mut Cluster) {
+    cluster.http = Http::logged_in(&login("root"));
+    for change in [
+        json!({"add_user": {"user": "root", "password": "secret"}}),
+        json!({"add_user": {"user": "writer", "password": "secret"}}),
+        json!({"add_role": {"role": "up"}}),
+        json!({"allow": {"role": "up", "permission": {"access": "write", "keys": {"prefix": "up"}}}}),
+        json!({"grant_role": {"user": "writer", "role": "up"}}),
+    ] {
+        cluster.http.post(cluster.nodes[0].url("/users"), &change).ok().await;
+    }
+}
+
+async fn has_new_version(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now > 0);
+        eventually("the cluster version is raised", SOON, raised).await;
+    }
 }
 
 /// An upgraded node must serve etcd's API and backups, and another node must see its write.
@@ -147,12 +171,69 @@ async fn a_rolling_upgrade_fails_no_write() {
     for history in &histories {
         history.check(&there);
     }
-    // Gossip may not have spread the last upgrade yet.
-    eventually("a user is added", SOON, async || add_user(&cluster, 0).await.is_ok().then_some(())).await;
-    cluster.http.get(cluster.nodes[0].url("/kv/early")).expect(401).await;
+    has_new_version(&cluster).await;
     let counts: Vec<String> = histories.iter().map(History::counts).collect();
     figure("upgrade from the previous release, writes", &counts.join("; "));
     assert_eq!(failed(&histories), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_and_retries_survive_a_rolling_upgrade() {
+    if skipped() {
+        return;
+    }
+    let mut cluster = old_cluster().await;
+    add_users(&mut cluster).await;
+    cluster.same_everywhere("").await;
+    let in_session = |cluster: &Cluster, node: usize| {
+        cluster.http.put(cluster.nodes[node].url("/kv/once"), "").query("session", format!("{:032x}-1-1", 7)).ok()
+    };
+    let first = in_session(&cluster, 0).await.revision();
+    let mut histories = Vec::new();
+    for node in 0..3 {
+        histories.extend(replaced(&mut cluster, node, binaries::program("muster-node"), &format!("up{node}")).await);
+        assert_eq!(in_session(&cluster, node).await.revision(), first);
+    }
+    has_new_version(&cluster).await;
+    assert_eq!(in_session(&cluster, 0).await.revision(), first);
+    let there = cluster.same_everywhere("").await;
+    histories.iter().for_each(|history| history.check(&there));
+    assert_eq!(failed(&histories), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgraded_cluster_refuses_the_previous_release() {
+    if skipped() {
+        return;
+    }
+    let new = binaries::program("muster-node");
+    let mut cluster = Plan::new(1).args(&PATIENT).start().await;
+    has_new_version(&cluster).await;
+    cluster.http.put(cluster.nodes[0].url("/kv/kept"), "").ok().await;
+
+    let first = &mut cluster.nodes[0];
+    first.kill();
+    first.process.run_as(old("muster-node"));
+    first.spawn();
+    assert!(!first.process.wait(SOON).await.success());
+    assert!(first.process.has_logged("written by a newer release"), "{}", first.process.run_log());
+    first.process.run_as(new.clone());
+    first.start().await;
+    cluster.settled().await;
+
+    let late = cluster.add(&[]);
+    cluster.nodes[late].process.run_as(old("muster-node"));
+    cluster.nodes[late].start().await;
+    let warned = async || cluster.nodes[0].process.has_logged("runs an older release").then_some(());
+    eventually("the leader warns", SOON, warned).await;
+    cluster.http.put(cluster.nodes[0].url("/kv/later"), "").ok().await;
+    assert!(cluster.status(0).await.learners.is_empty());
+    cluster.nodes[late].stop().await;
+    cluster.nodes[late].process.run_as(new);
+    cluster.nodes[late].start().await;
+    cluster.settled().await;
+    let there = cluster.same_everywhere("").await;
+    assert!(there.contains_key("kept") && there.contains_key("later"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,25 @@ use muster_e2e::{Cluster, Plan, binaries, eventually};
 use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_skips_end_at_their_revision() {
+    let cluster = Cluster::start(1).await;
+    let target = serde_json::json!({"revision": 1_000_000});
+    let skips = (0..16).map(|_| cluster.http.post(cluster.nodes[0].url("/cluster/revision"), &target).ok());
+    futures_util::future::join_all(skips).await;
+    assert_eq!(cluster.status(0).await.revision, 1_000_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_condition_tells_the_client_of_a_delete() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let written = client.put("k", "v").await.unwrap().revision;
+    let deleted = cluster.client().delete("k").await.unwrap().revision;
+    client.put("k", "w").if_revision(written).await.unwrap_err();
+    assert_eq!(client.revision(), deleted);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_through_any_node_are_readable_on_any_other() {
     let cluster = Cluster::start(3).await;
     let mut last = 0;

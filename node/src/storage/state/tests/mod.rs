@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::kv::{ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put};
 
+mod authors;
 mod engine;
 mod history;
 mod model;
