@@ -162,6 +162,7 @@ fn pieces(
                 Ok(kvs)
             };
             let kvs = call.app.keyspace.read(Some(revision), Freshness::default(), call.timeout, read).await?.data;
+            call.app.gate.allow_read(&call.caller, &query.keys)?;
             let (after, left) = (kvs.last().ok_or(Status::COMPACTED)?.key.clone(), left - kvs.len());
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
         },
