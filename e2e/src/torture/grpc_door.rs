@@ -72,9 +72,15 @@ impl Door for GrpcDoor {
                     return tell(Message::Compacted(response.compact_revision as u64));
                 }
                 Ok(Some(response)) if response.created => {}
+                // The events of the compaction revision have no previous values. Kubernetes reacts in the same way.
+                Ok(Some(response)) if response.events.iter().any(|event| lacks_previous(event, from)) => {
+                    return tell(Message::Compacted(from + 1));
+                }
                 Ok(Some(response)) => {
                     response.events.iter().map(change).for_each(&mut tell);
-                    tell(Message::Completed(revision(&response.header) as u64));
+                    // While a watch catches up, the header is ahead of its events.
+                    let last = response.events.last().and_then(|event| event.kv.as_ref());
+                    tell(Message::Completed(last.map_or(revision(&response.header), |kv| kv.mod_revision) as u64));
                 }
                 Ok(None) | Err(_) => return,
             }
@@ -158,6 +164,10 @@ fn found(kv: &KeyValue) -> Found {
 
 fn listed(response: &RangeResponse) -> Vec<(String, Found)> {
     response.kvs.iter().map(|kv| (text(&kv.key), found(kv))).collect()
+}
+
+fn lacks_previous(event: &Event, revision: u64) -> bool {
+    event.prev_kv.is_none() && event.kv.as_ref().is_some_and(|kv| kv.mod_revision as u64 == revision && kv.version != 1)
 }
 
 fn change(event: &Event) -> Message {

@@ -66,7 +66,7 @@ impl Trial {
         let mut watches = Vec::new();
         for _ in 0..4 {
             let create = self.dice.watch();
-            // At the compaction revision, etcd 3.5 has lost deletes and previous values. Muster has them.
+            // At the compaction revision, etcd 3.5 has lost the deletes. Muster has them, as 3.6 does.
             if create.start_revision != self.compacted || self.compacted == 0 {
                 watches.extend(self.watch(create).await);
             }

@@ -108,11 +108,15 @@ async fn scenario(endpoint: String) {
     let progress = progress.await;
     assert_eq!((progress.events.len(), revision(&progress.header)), (0, revision(&claimed.header)));
 
-    let floor = revision(&claimed.header);
+    let floor = revision(&txn(guarded(&pod(0), created[0], put(&pod(0), "running", 0))).await.header);
     client.call::<Done>(Method::Compact, &CompactionRequest { revision: floor, physical: false }).await.unwrap();
     let old = client.call::<RangeResponse>(Method::Range, &RangeRequest { revision: listed_at, ..prefix(PODS) }).await;
     assert_eq!(old, Err(Status::COMPACTED));
-    let (mut stream, _) = watch(&client, create).await;
+    let (mut stream, _) = watch(&client, create.clone()).await;
     let ended: WatchResponse = next(&mut stream).await;
     assert_eq!((ended.canceled, ended.compact_revision), (true, floor));
+
+    // The API server reports an expired resource version when an update lacks its previous value.
+    let (mut stream, _) = watch(&client, WatchCreateRequest { start_revision: floor, ..create }).await;
+    assert_eq!(next::<WatchResponse>(&mut stream).await.events[0].prev_kv, None);
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
-use muster_e2e::etcd::{connect, prefix, put, range, revision};
+use muster_e2e::etcd::{Etcd, connect, prefix, put, range, revision};
 use muster_e2e::{Cluster, eventually};
 use muster_etcd::json::Json;
 use muster_etcd::messages::*;
@@ -65,6 +66,25 @@ async fn long_ranges_and_revisions_arrive_whole() {
         shapes == [&fragments[..], &unsplit].concat() || shapes == [&unsplit[..], &fragments].concat(),
         "{shapes:?}"
     );
+}
+
+#[tokio::test]
+async fn events_are_packed_into_responses_as_in_etcd() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
+    for endpoint in [etcd.endpoint(), cluster.endpoint(0)] {
+        let client = connect(endpoint).await.unwrap();
+        let (mut current, _) = watch(&client, watching("k")).await;
+        join_all((0..50).map(|_| put(&client, "k", vec![0; 10_000], 0))).await;
+        for written in 2..=51 {
+            let response: WatchResponse = next(&mut current).await;
+            assert_eq!((revision(&response.header), response.events.len()), (written, 1));
+        }
+
+        let (mut behind, _) = watch(&client, WatchCreateRequest { start_revision: 2, ..watching("k") }).await;
+        let response: WatchResponse = next(&mut behind).await;
+        assert!(response.events.len() > 1, "past events come together");
+        assert_eq!(revision(&response.header), 51, "the header has the store's revision");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 //!
 //! - Responses to create requests come in the order of the requests, and before the events of their watch.
 //! - All events of a revision are in one response, or in fragments with no other response between them.
+//! - Each new revision has a response of its own. Revisions from before the watch began share responses.
 //! - Progress is never ahead of a watch's events, and never behind an event that was sent.
 //! - The stream reads neither requests nor events while responses wait. So a slow client takes little memory.
 //! - All watches share one copy of a long event. Without room for more, a watch waits and catches up from the history.
@@ -41,8 +42,8 @@ const NO_WATCH: i64 = -1;
 
 /// Encoded events, each with its revision.
 type Events = Vec<(u64, Bytes)>;
-/// The events of whole revisions, and the revision up to which the watch is then complete.
-type Batch = Result<(Events, u64), ReadError>;
+/// The events of whole revisions.
+type Batch = Result<Events, ReadError>;
 
 struct Watches {
     call: Call,
@@ -65,6 +66,8 @@ struct Open {
     keys: Keys,
     /// The revision that the client has asked to start at, or 0.
     start: u64,
+    /// The store's revision when the watch began.
+    created: u64,
     fragments: bool,
     /// `None`: it has no `progress_notify`. `Some(true)`: it has had no event since the last report.
     is_quiet: Option<bool>,
@@ -162,9 +165,13 @@ impl Watches {
         self.send(WatchResponse { created: true, ..self.response(id, revision) });
         let (cancel, registration) = AbortHandle::new_pair();
         let (progress, is_quiet) = (Box::new(watcher.gauge()), request.progress_notify.then_some(true));
-        self.open.insert(id, Open { keys, start, fragments: request.fragment, is_quiet, progress, cancel });
+        self.open.insert(
+            id,
+            Open { keys, start, created: revision, fragments: request.fragment, is_quiet, progress, cancel },
+        );
         let wanted = [Filter::NOPUT, Filter::NODELETE].map(|filter| !request.filters.contains(&filter));
-        let source = Source { call: self.call.clone(), watcher, wanted, previous: request.prev_kv, held: Vec::new() };
+        let previous_after = request.prev_kv.then(|| keyspace.history().unwrap_or_default().floor.min(start));
+        let source = Source { call: self.call.clone(), watcher, wanted, previous_after, held: Vec::new() };
         let batches = stream::unfold(source, move |mut source| async move {
             let mut share = source.call.app.events.budget().share(source.call.caller.address);
             let batch = source.next(&mut share).await;
@@ -211,7 +218,7 @@ impl Watches {
 
     fn deliver(&mut self, id: i64, batch: Batch) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
-        let (events, revision) = match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
+        let events = match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
             (Ok(()), Ok(batch)) => batch,
             (Ok(()), Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
                 self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
@@ -226,16 +233,29 @@ impl Watches {
         open.is_quiet = open.is_quiet.and(Some(false));
         let limit = if open.fragments { FRAGMENT } else { usize::MAX };
         self.sent = self.sent.max(events.last().map_or(0, |(revision, _)| *revision));
-        let (head, mut fragment, mut bytes) = (self.response(id, revision), Vec::with_capacity(events.len()), 0);
+        let created = open.created;
+        let (past, new) = events.split_at(events.partition_point(|(revision, _)| *revision <= created));
+        if !past.is_empty() {
+            self.send_events(self.response(id, created), past, limit);
+        }
+        for events in new.chunk_by(|(one, _), (other, _)| one == other) {
+            self.send_events(self.response(id, events[0].0), events, limit);
+        }
+        Ok(())
+    }
+
+    /// Sends one response, in fragments of up to `limit` bytes.
+    fn send_events(&mut self, head: WatchResponse, events: &[(u64, Bytes)], limit: usize) {
+        let mut fragment = Vec::with_capacity(events.len());
+        let mut bytes = 0;
         for (_, event) in events {
             if bytes > 0 && bytes + event.len() > limit {
                 self.ready.push_back((WatchResponse { fragment: true, ..head.clone() }, std::mem::take(&mut fragment)));
                 bytes = 0;
             }
-            bytes += fragment.push_mut(event).len();
+            bytes += fragment.push_mut(event.clone()).len();
         }
         self.ready.push_back((head, fragment));
-        Ok(())
     }
 
     fn report_quiet_watches(&mut self) {
@@ -273,7 +293,8 @@ struct Source {
     watcher: Watcher,
     /// Whether it wants puts, and whether it wants deletes.
     wanted: [bool; 2],
-    previous: bool,
+    /// Events after this revision have their previous values. Those of the compaction revision count as compacted.
+    previous_after: Option<u64>,
     /// Events of a revision that is not complete yet.
     held: Events,
 }
@@ -296,7 +317,10 @@ impl Source {
                 self.watcher.next().await?
             };
             let wanted = events.iter().filter(|event| self.wanted[usize::from(event.current.is_none())]);
-            self.held.extend(wanted.map(|event| (event.at.revision, encoded(&self.call, event, self.previous))));
+            for event in wanted {
+                let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
+                self.held.push((event.at.revision, encoded(&self.call, event, previous)));
+            }
             let new = || self.held[counted..].iter().map(|(_, event)| event);
             share.charge(new().map(|event| OVERHEAD + if Outgoing::is_shared(event) { 0 } else { event.len() }).sum());
             bytes += new().map(|event| OVERHEAD + event.len()).sum::<usize>();
@@ -305,7 +329,7 @@ impl Source {
             let complete = self.held.partition_point(|(revision, _)| *revision <= progress);
             if complete > 0 {
                 let rest = self.held.split_off(complete);
-                return Ok((std::mem::replace(&mut self.held, rest), progress));
+                return Ok(std::mem::replace(&mut self.held, rest));
             }
             if bytes > MAX_REVISION {
                 // This error makes the client read the keys again.
