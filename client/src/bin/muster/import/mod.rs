@@ -8,8 +8,8 @@
 
 mod leases;
 mod store;
+mod writes;
 
-use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -17,33 +17,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use muster_client::api::key::MAX_STORED_KEY;
+use futures_util::FutureExt;
 use muster_client::http::Credentials;
 use muster_etcd::messages::{
-    DeleteRangeRequest, DeleteRangeResponse, EventType, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use muster_etcd::{Method, Stream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::child::Signals;
 use crate::connect::{self, Connect};
 use crate::failure::{Failure, Status};
 use crate::output;
 use leases::Leases;
-use store::Store;
+use store::{MAX_OPERATIONS, Store};
+use writes::{Change, Writes};
 
 /// As a key and as the end of a range, it means all keys.
 const ALL: Bytes = Bytes::from_static(&[0]);
 /// Keys in a page. With the largest values, that is 750 MiB.
 const PAGE: i64 = 500;
-/// A transaction has up to 128 operations, and up to 1 MiB unless one operation is longer.
-const OPERATIONS: usize = 128;
-const BYTES: usize = 1 << 20;
 /// Muster's revision starts a billion above etcd's. So it stays above every revision that etcd's clients have seen.
 const AHEAD: u64 = 1_000_000_000;
 /// After 10 s without an event, the watch starts anew. Its member may be cut off.
 const SILENCE: Duration = Duration::from_secs(10);
+/// The import asks etcd at most every 2 s which leases have ended.
+const LEASE_CHECK: Duration = Duration::from_secs(2);
 
 /// Copy the keys and leases of a running etcd cluster
 ///
@@ -62,7 +62,7 @@ pub(crate) struct Import {
     #[arg(long)]
     follow: bool,
 
-    /// Delete all keys that Muster has. Without this flag, it must have none
+    /// Delete all keys and leases that Muster has. Without this flag, it must have none
     #[arg(long)]
     replace: bool,
 
@@ -88,8 +88,15 @@ struct Copier {
     etcd: Store,
     muster: Store,
     leases: Leases,
-    /// Operations for the next transaction, their keys, and their bytes.
-    batch: (Vec<RequestOp>, HashSet<Bytes>, usize),
+    writes: Writes,
+}
+
+/// A key, in the form in which the stores are compared.
+#[derive(PartialEq, Eq)]
+struct Fingerprint {
+    key: Bytes,
+    /// Of its value and its lease.
+    hash: u64,
 }
 
 impl Import {
@@ -108,10 +115,11 @@ impl Import {
         {
             return Err(Failure::new(Status::Usage, "--from-etcd names this cluster itself; nothing was changed"));
         }
-        if target.count > 0 && !self.replace {
+        let old_leases = Vec::from_iter(leases::list(&mut muster).await?);
+        if (target.count > 0 || !old_leases.is_empty()) && !self.replace {
             return Err(Failure::new(
                 Status::Failed,
-                "Muster has keys already; nothing was changed. --replace deletes them",
+                "Muster has keys or leases already; nothing was changed. --replace deletes them",
             ));
         }
         let start = revision(&source);
@@ -119,9 +127,10 @@ impl Import {
         let everything = DeleteRangeRequest { key: ALL, range_end: ALL, prev_kv: false };
         muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
 
-        let leases = Leases::default();
-        let renewals = leases.clone().renew(etcd.clone(), muster.clone());
-        let mut copier = Copier { etcd, muster, leases, batch: Default::default() };
+        let mut leases = Leases::new(etcd.clone(), muster.clone());
+        leases.revoke(&old_leases).await?;
+        let renewals = leases.clone().renew();
+        let mut copier = Copier { writes: Writes::new(muster.clone()), etcd, muster, leases };
         let copy = async {
             say(&format!(
                 "copying {} at revision {start} of etcd",
@@ -140,30 +149,27 @@ impl Import {
 
 impl Copier {
     async fn copy(&mut self, revision: i64) -> Result<(), Failure> {
-        let (mut from, mut leased) = (Some(ALL), Vec::new());
-        while let Some(page) = page(&mut self.etcd, &mut from, revision).await? {
-            for kv in page {
-                if kv.lease == 0 {
-                    self.write(EventType::PUT, kv).await?;
-                } else {
-                    // Copied, because they are slices of the whole page.
-                    leased.push(KeyValue { key: kv.key.to_vec().into(), value: kv.value.to_vec().into(), ..kv });
-                }
-            }
+        let keys = in_creation_order(&mut self.etcd, RangeRequest { keys_only: true, ..everything(revision) }).await?;
+        let get = |found: &Fingerprint| RangeRequest { key: found.key.clone(), revision, ..Default::default() }.into();
+        for keys in keys.chunks(MAX_OPERATIONS) {
+            let request = TxnRequest { success: keys.iter().map(get).collect(), ..Default::default() };
+            let read: TxnResponse = self.etcd.call(Method::Txn, &request).await?;
+            let ranges = read.responses.into_iter().filter_map(|response| response.response_range);
+            self.write(ranges.flat_map(|range| range.kvs).map(|kv| (Change::Create, kv)).collect()).await?;
         }
-        // The oldest key holds a lock or wins an election, so these keys keep their order.
-        leased.sort_by_key(|kv| kv.create_revision);
-        for kv in leased {
-            self.write(EventType::PUT, kv).await?;
-        }
-        self.flush().await
+        Ok(())
     }
 
     /// Applies events until a signal, and then up to the revision that etcd has at that moment. Returns the last revision.
     async fn follow(&mut self, mut applied: i64) -> Result<i64, Failure> {
         let (mut signals, mut end, mut watch) = (Signals::catch()?, None, None::<Stream>);
         say("following etcd; to switch over, stop its clients and then press ctrl-C");
+        let mut leases_checked = Instant::now();
         while end.is_none_or(|end| applied < end) {
+            if leases_checked.elapsed() >= LEASE_CHECK {
+                self.leases.revoke_ended().await?;
+                leases_checked = Instant::now();
+            }
             let stream = match &mut watch {
                 Some(stream) => stream,
                 None => {
@@ -176,7 +182,7 @@ impl Copier {
                 }
             };
             let response = tokio::select! {
-                response = timeout(SILENCE, stream.next::<WatchResponse>()) => response,
+                response = timeout(SILENCE, next_events(stream)) => response,
                 signal = signals.next() => match end.replace(revision(&glance(&mut self.etcd).await?)) {
                     None => continue,
                     Some(_) => return Err(Failure::of_signal(signal, format!("stopped at revision {applied} of etcd; the copy is incomplete"))),
@@ -195,13 +201,12 @@ impl Copier {
                     ));
                 }
                 Ok(Ok(Some(response))) => {
-                    let (events, before) =
-                        (response.events.into_iter().filter_map(|event| Some((event.kind, event.kv?))), applied);
-                    for (kind, kv) in events.filter(|(_, kv)| kv.mod_revision > before) {
-                        applied = kv.mod_revision;
-                        self.write(kind, kv).await?;
-                    }
-                    self.flush().await?;
+                    let mut changes = Vec::from_iter(response.events.into_iter().filter_map(change));
+                    changes.retain(|(_, kv)| kv.mod_revision > applied);
+                    // A large revision becomes several. Its keys must then be in the order in which a range sorts ties.
+                    changes.sort_by_key(|(_, kv)| (kv.mod_revision, kv.key.clone()));
+                    applied = changes.last().map_or(applied, |(_, kv)| kv.mod_revision);
+                    self.write(changes).await?;
                 }
                 Ok(Ok(None) | Err(_)) | Err(_) => {
                     watch = None;
@@ -212,91 +217,106 @@ impl Copier {
         Ok(applied)
     }
 
-    async fn write(&mut self, kind: i32, KeyValue { key, value, lease, .. }: KeyValue) -> Result<(), Failure> {
-        if key.len() > MAX_STORED_KEY {
-            return Err(Failure::new(
-                Status::Failed,
-                format!("the key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii()),
-            ));
+    async fn write(&mut self, changes: Vec<(Change, KeyValue)>) -> Result<(), Failure> {
+        self.leases.copy(changes.iter().map(|(_, kv)| kv.lease)).await?;
+        for (change, kv) in changes {
+            self.writes.add(change, kv).await?;
         }
-        let ((operations, keys, bytes), size) = (&self.batch, key.len() + value.len());
-        // A key with a lease gets a revision of its own, which keeps the order of waiters.
-        if operations.len() == OPERATIONS || keys.contains(&key) || bytes + size > BYTES || lease != 0 {
-            self.flush().await?;
-        }
-        self.leases.copy(lease, &mut self.etcd, &mut self.muster).await?;
-        self.batch.1.insert(key.clone());
-        self.batch.2 += size;
-        self.batch.0.push(match kind {
-            EventType::PUT => PutRequest { key, value, lease, ..Default::default() }.into(),
-            _ => DeleteRangeRequest { key, ..Default::default() }.into(),
-        });
-        if lease == 0 { Ok(()) } else { self.flush().await }
-    }
-
-    async fn flush(&mut self) -> Result<(), Failure> {
-        let (success, ..) = std::mem::take(&mut self.batch);
-        if !success.is_empty() {
-            self.muster.call::<TxnResponse>(Method::Txn, &TxnRequest { success, ..Default::default() }).await?;
-        }
-        Ok(())
+        self.writes.flush().await
     }
 
     /// Compares Muster with etcd at the revision `end`.
     async fn finish(&mut self, end: i64) -> Result<(), Failure> {
-        self.leases.copy_all(&mut self.etcd, &mut self.muster).await?;
-        let (expected, found) = tokio::try_join!(digest(&mut self.etcd, end), digest(&mut self.muster, 0))?;
-        if expected != found {
-            let why = format!(
-                "the copy differs from etcd, with {} keys instead of {}; has another client written to Muster?",
-                found.0, expected.0
-            );
-            return Err(Failure::new(Status::Failed, why));
+        let (expected, found) = tokio::try_join!(
+            in_creation_order(&mut self.etcd, everything(end)),
+            in_creation_order(&mut self.muster, everything(0))
+        )?;
+        let same = expected.iter().zip(&found).take_while(|(expected, found)| expected == found).count();
+        if let Some(first) = expected.get(same).or(found.get(same)) {
+            return Err(differs(&format!("the key {}", first.key.escape_ascii())));
         }
-        self.leases.renew_all(&mut self.muster).await?;
+        let differing_lease = self.leases.finish().await?;
         output::line(&format!(
             "Muster has the {} that etcd had at revision {end}",
-            output::count(found.0, "key", "keys")
+            output::count(same, "key", "keys")
         ))?;
-        match revision(&glance(&mut self.etcd).await?) {
-            latest if latest > end => Err(Failure::new(
-                Status::ConditionNotMet,
-                format!(
-                    "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks those changes"
-                ),
-            )),
-            _ => Ok(()),
+        let latest = revision(&glance(&mut self.etcd).await?);
+        if latest > end {
+            let why = format!(
+                "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks \
+                 those changes"
+            );
+            return Err(Failure::new(Status::ConditionNotMet, why));
         }
+        differing_lease.map_or(Ok(()), |id| Err(differs(&format!("the lease {id:x}"))))
     }
+}
+
+fn differs(place: &str) -> Failure {
+    Failure::new(
+        Status::Failed,
+        format!("the copy differs from etcd at {place}; has another client written to Muster?"),
+    )
+}
+
+fn change(event: Event) -> Option<(Change, KeyValue)> {
+    let kv = event.kv?;
+    let change = match event.kind {
+        EventType::PUT if kv.version == 1 => Change::Create,
+        EventType::PUT => Change::Update,
+        _ => Change::Delete,
+    };
+    Some((change, kv))
+}
+
+/// Waits for a response, and adds the events of those that have arrived behind it. So many revisions share a sync.
+async fn next_events(stream: &mut Stream) -> Result<Option<WatchResponse>, muster_etcd::Status> {
+    let Some(mut merged) = stream.next::<WatchResponse>().await? else { return Ok(None) };
+    while !merged.canceled
+        && merged.events.len() < PAGE as usize
+        && let Some(arrived) = stream.next::<WatchResponse>().now_or_never()
+    {
+        // The next watch gets the events again.
+        let Some(response) = arrived? else { return Ok(None) };
+        merged.events.extend(response.events);
+        merged = WatchResponse { events: merged.events, ..response };
+    }
+    Ok(Some(merged))
+}
+
+/// The request for all keys at a revision, or for the newest ones with 0.
+fn everything(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() }
 }
 
 /// The revision of a store, and the number of its keys.
 async fn glance(store: &mut Store) -> Result<RangeResponse, Failure> {
-    store.call(Method::Range, &RangeRequest { key: ALL, range_end: ALL, count_only: true, ..Default::default() }).await
+    store.call(Method::Range, &RangeRequest { count_only: true, ..everything(0) }).await
 }
 
 fn revision(response: &RangeResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// Reads the page that starts at `from`. `None` after the last page.
-async fn page(store: &mut Store, from: &mut Option<Bytes>, revision: i64) -> Result<Option<Vec<KeyValue>>, Failure> {
-    let Some(key) = from.take() else { return Ok(None) };
-    let page: RangeResponse = store
-        .call(Method::Range, &RangeRequest { key, range_end: ALL, revision, limit: PAGE, ..Default::default() })
-        .await?;
-    *from = page.kvs.last().filter(|_| page.more).map(|last| [&last.key, &[0][..]].concat().into());
-    Ok(Some(page.kvs))
+/// Reads a range in pages, and sorts it by create revision and then by key. It keeps no values in memory.
+async fn in_creation_order(store: &mut Store, range: RangeRequest) -> Result<Vec<Fingerprint>, Failure> {
+    let mut request = RangeRequest { limit: PAGE, ..range };
+    let mut found = Vec::new();
+    loop {
+        let page: RangeResponse = store.call(Method::Range, &request).await?;
+        found.extend(page.kvs.iter().map(|kv| (kv.create_revision, fingerprint(kv))));
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
+        request.key = [&last.key, &[0][..]].concat().into();
+    }
+    found.sort_by_key(|(create_revision, _)| *create_revision);
+    Ok(found.into_iter().map(|(_, fingerprint)| fingerprint).collect())
 }
 
-/// The number of keys, and a hash of them with their values and leases.
-async fn digest(store: &mut Store, revision: i64) -> Result<(usize, u64), Failure> {
-    let (mut from, mut count, mut hasher) = (Some(ALL), 0, DefaultHasher::new());
-    while let Some(page) = page(store, &mut from, revision).await? {
-        count += page.len();
-        page.iter().for_each(|kv| (&kv.key, &kv.value, kv.lease).hash(&mut hasher));
-    }
-    Ok((count, hasher.finish()))
+fn fingerprint(kv: &KeyValue) -> Fingerprint {
+    let mut hasher = DefaultHasher::new();
+    (&kv.value, kv.lease).hash(&mut hasher);
+    // The key is copied, because it is a slice of the whole page.
+    Fingerprint { key: Bytes::copy_from_slice(&kv.key), hash: hasher.finish() }
 }
 
 fn say(text: &str) {

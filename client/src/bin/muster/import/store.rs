@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_client::http::{Credentials, Login};
 use muster_etcd::messages::{AuthenticateRequest, AuthenticateResponse};
 use muster_etcd::{Client, Code, Message, Method, Stream};
@@ -15,6 +16,10 @@ const ATTEMPT: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(100);
+/// Calls that are under way at a time.
+pub(super) const MAX_CALLS: usize = 128;
+/// Operations in a transaction: the default limit of both stores.
+pub(super) const MAX_OPERATIONS: usize = 128;
 
 /// etcd or Muster.
 #[derive(Clone)]
@@ -39,6 +44,22 @@ impl Store {
     /// Makes a call that may be repeated.
     pub(super) async fn call<R: Message>(&mut self, method: Method, request: &impl Message) -> Result<R, Failure> {
         self.attempt(async |client| client.call(method, request).await).await
+    }
+
+    /// Makes a call for each item, many at a time. Returns the results in the order of the items.
+    pub(super) async fn attempt_each<I: Copy, T>(
+        &mut self,
+        items: &[I],
+        call: impl AsyncFn(&Client, I) -> Result<T, muster_etcd::Status>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut results = Vec::new();
+        for items in items.chunks(MAX_CALLS) {
+            let call_all = async |client: &Client| {
+                join_all(items.iter().map(|item| call(client, *item))).await.into_iter().collect()
+            };
+            results.append(&mut self.attempt(call_all).await?);
+        }
+        Ok(results)
     }
 
     /// Begins a watch.
