@@ -19,8 +19,8 @@ pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
     let key = Item::Key("a".into(), Some(versioned(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })));
     let file = |item: &Item| {
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
-        append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes);
-        [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes));
+        append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes).unwrap();
+        [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes).unwrap());
         bytes
     };
     [Item::Users(Default::default()), key, Item::Key("deleted".into(), None)].iter().map(file).collect()

@@ -17,7 +17,7 @@ pub(crate) mod fuzz;
 pub mod restore;
 
 use std::io::{self, Read};
-use std::ops::ControlFlow::{self, Continue};
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use bytes::Bytes;
 use muster_cluster::world;
@@ -76,13 +76,17 @@ pub(crate) fn write(
     mut send: impl FnMut(Bytes) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
     let (mut pending, mut sum, mut sent) = ([&MAGIC[..], &VERSION.to_le_bytes()].concat(), Context::new(&SHA256), 0);
-    append(&Head { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending);
+    append(&Head { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending)?;
     let mut send_all = |bytes: Vec<u8>| {
         let bytes = Bytes::from(bytes);
         bytes.chunks(PIECE).try_for_each(|piece| send(bytes.slice_ref(piece)))
     };
+    let mut appended = Ok(());
     reader.export(|item| {
-        append(&item, &mut pending);
+        appended = append(&item, &mut pending);
+        if appended.is_err() {
+            return Break(());
+        }
         if pending.len() < PIECE {
             return Continue(());
         }
@@ -90,7 +94,8 @@ pub(crate) fn write(
         sent += pending.len();
         send_all(std::mem::take(&mut pending))
     })?;
-    append(&Item::End, &mut pending);
+    appended?;
+    append(&Item::End, &mut pending)?;
     pending.resize((sent + pending.len()).next_multiple_of(512) - sent, 0);
     sum.update(&pending);
     pending.extend_from_slice(sum.finish().as_ref());
@@ -98,10 +103,15 @@ pub(crate) fn write(
     Ok(())
 }
 
-fn append(record: &impl Serialize, into: &mut Vec<u8>) {
-    let bytes = postcard::to_stdvec(record).unwrap_or_default();
+fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
+    let failed = |why: String| ReadError::Storage(format!("an item of the backup cannot be encoded: {why}"));
+    let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
+    if bytes.len() > LONGEST_ITEM {
+        return Err(failed(format!("it has {} bytes, and a restore reads at most {LONGEST_ITEM}", bytes.len())));
+    }
     into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     into.extend_from_slice(&bytes);
+    Ok(())
 }
 
 /// Reads the beginning of a backup. `None`: the file is something else.
@@ -122,4 +132,22 @@ fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
     let mut bytes = Vec::new();
     file.take(u64::from(u32::from_le_bytes(length)).min(LONGEST_ITEM as u64)).read_to_end(&mut bytes)?;
     postcard::from_bytes(&bytes).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn a_record_that_cannot_be_restored_is_an_error() {
+        let mut file = Vec::new();
+        let not_utf8 = Path::new(OsStr::from_bytes(b"\xff"));
+        assert!(append(&not_utf8, &mut file).is_err());
+        assert!(append(&Bytes::from(vec![0; LONGEST_ITEM]), &mut file).is_err());
+        assert!(file.is_empty());
+    }
 }

@@ -1,7 +1,7 @@
 //! The services `Cluster`, `Maintenance` and `Health`.
 
 use std::borrow::Cow;
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -125,10 +125,12 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
     let revision = (request.revision > 0).then_some(request.revision as u64);
     let hash = move |reader: &Reader| {
         let mut hasher = crc32fast::Hasher::new();
+        let mut hashed = Ok(());
         reader.moment(revision)?.scan(&Keys::ALL, None, |key, found| {
-            hasher.update(&postcard::to_stdvec(&(key, found)).unwrap_or_default());
-            Continue(())
+            hashed = postcard::to_stdvec(&(key, found)).map(|bytes| hasher.update(&bytes));
+            if hashed.is_ok() { Continue(()) } else { Break(()) }
         })?;
+        hashed.map_err(|error| ReadError::Storage(format!("a key cannot be encoded: {error}")))?;
         Ok(hasher.finalize())
     };
     let reading = call.app.keyspace.read(revision, Freshness::default(), HASH_TIMEOUT, hash).await?;
