@@ -455,3 +455,18 @@ async fn a_new_node_with_a_peer_joins_without_the_registry() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advertised_name_is_listed_for_a_bound_client_port() {
+    let mut cluster = Plan::new(1).args(&["--advertise", "localhost"]).lay();
+    cluster.registry.start().await;
+    cluster.nodes[0].start().await;
+    let named = format!("localhost:{}", cluster.nodes[0].http().port());
+    let members = cluster.nodes[0].url("/v3/cluster/member/list");
+    eventually("the name in the member list and in the registry", SOON, async || {
+        let listed = cluster.http.post(&members, &serde_json::json!({})).send().await.ok()?.text();
+        let registered = cluster.http.get(format!("{}/nodes", cluster.registry.url())).ok().await.text();
+        (listed.contains(&named) && registered.contains(&named)).then_some(())
+    })
+    .await;
+}

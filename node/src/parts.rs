@@ -91,7 +91,7 @@ impl Data {
         Registration {
             name: flags.name.clone(),
             cluster: flags.cluster.clone(),
-            http: http_at.to_string(),
+            http: flags.advertised_http(http_at.port()).unwrap_or_else(|| http_at.to_string()),
             peer: peer_at.to_string(),
             cluster_id: self.storage.cluster_id(),
             advertise: flags.advertise.clone(),

@@ -5,7 +5,7 @@
 mod value;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -224,6 +224,17 @@ impl Flags {
         [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()
     }
 
+    /// The client port as `name:port`, if `--advertise` gives a name for it. Certificates are made for that name.
+    ///
+    /// The name leads to the peer port. So it does not lead to a client port that is bound to another network.
+    pub fn advertised_http(&self, port: u16) -> Option<String> {
+        let name = self.advertise.as_ref().filter(|host| host.parse::<IpAddr>().is_err())?;
+        let http = self.http.address.ip();
+        let peer = self.peer.ip();
+        let shares_network = http.is_unspecified() || http == peer || (peer.is_unspecified() && !http.is_loopback());
+        shares_network.then(|| format!("{name}:{port}"))
+    }
+
     /// The credentials for the registries.
     pub fn credentials(&self) -> Credentials {
         let identity = self.tls.tls_cert.clone().zip(self.tls.tls_key.clone());
@@ -300,6 +311,20 @@ mod tests {
     fn the_host_names_of_a_node_are_those_in_its_flags() {
         let flags = run(&["--http", "localhost:8050", "--advertise", "n1.example"]).unwrap();
         assert_eq!(flags.names(), ["localhost", "n1.example"]);
+    }
+
+    #[test]
+    fn clients_get_the_advertised_name_if_it_leads_to_their_port() {
+        for (http, peer, expected) in [
+            ("0.0.0.0:1", "10.0.0.1:2", Some("db1:1")),
+            ("10.0.0.1:1", "0.0.0.0:2", Some("db1:1")),
+            ("10.0.0.1:1", "10.0.0.1:2", Some("db1:1")),
+            ("10.0.0.1:1", "10.9.9.1:2", None),
+            ("127.0.0.1:1", "0.0.0.0:2", None),
+        ] {
+            let flags = run(&["--http", http, "--peer", peer, "--advertise", "db1"]).unwrap();
+            assert_eq!(flags.advertised_http(1).as_deref(), expected, "{http} and {peer}");
+        }
     }
 
     #[test]

@@ -102,12 +102,10 @@ impl Context {
 
     /// The address of the client port that other nodes are told.
     pub(super) fn http_name(&self, at: SocketAddr, host: IpAddr) -> String {
-        match &self.flags.advertise {
-            Some(advertised) if at.ip().is_unspecified() && advertised.parse::<IpAddr>().is_err() => {
-                format!("{advertised}:{}", at.port())
-            }
-            _ if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
-            _ => at.to_string(),
+        match self.flags.advertised_http(at.port()) {
+            Some(named) => named,
+            None if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
+            None => at.to_string(),
         }
     }
 
