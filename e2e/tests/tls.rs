@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -50,7 +51,9 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
             .exits(1);
     assert!(wrong_key.err.contains("ann.key: it is not the key of"), "{}", wrong_key.err);
 
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     cluster.registry.start().await;
+    assert!(cluster.registry.process.has_logged("other users have access to --tls-key"));
     let registry = cluster.registry.url().replace("http:", "https:");
     for _ in 0..2 {
         let node = cluster.add(&["-ra", &registry, "--registry-ca", &ca, "--bootstrap-expect", "2"]);

@@ -94,6 +94,7 @@ impl TlsFlags {
             none if none == Self::default() => return Ok(None),
             _ => return Err(FileError("TLS needs both --tls-cert and --tls-key".to_owned())),
         };
+        crate::warn_unless_private("--tls-key", &key);
         let paths = [&cert, &key].into_iter().chain(&ca).cloned().collect();
         let config = Renewing::new(paths, move || {
             let clients = match &ca {

@@ -17,6 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let flags = muster_node::flags::parse();
     small_pages();
+    muster_listener::make_new_files_private();
     muster_client::logging::start(log::LevelFilter::Info);
     match &flags.command {
         Some(Command::Recover(how)) => exit(muster_node::recovery::run(&flags.data_dir, how).map(print)),

@@ -92,6 +92,10 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(system("the handler for SIGTERM"))?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system("the handler for SIGINT"))?;
     let serving = Serving::start(&flags)?;
+    muster_listener::warn_unless_private("--data-dir", &flags.data_dir);
+    if let Some(token) = &flags.registry_token {
+        muster_listener::warn_unless_private("--registry-token", token);
+    }
     log::info!("ready http={} data-dir={} lease={}", serving.address, flags.data_dir.display(), Span(flags.lease));
     let asked = async {
         tokio::select! {

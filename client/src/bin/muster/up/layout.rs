@@ -1,7 +1,9 @@
 //! The names, ports, folders and arguments of all processes.
 
 use std::collections::BTreeSet;
+use std::fs::DirBuilder;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -54,7 +56,7 @@ impl Layout {
         cluster: &str,
     ) -> Result<Self, Failure> {
         let (registry_program, node_program) = (program("muster-registry")?, program("muster-node")?);
-        std::fs::create_dir_all(dir).map_err(|error| {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
             Failure::new(Status::Failed, format!("{} cannot be created: {error}; choose another --dir", dir.display()))
         })?;
         // Absolute, so that the printed command lines work in any folder.
