@@ -27,7 +27,7 @@ pub struct Etcd {
     pub members: Vec<Process>,
     clients: Vec<SocketAddr>,
     // Dropped last, so that the processes end before their folders are removed.
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 /// The path of `etcd` or `etcdctl`. The first call on a machine installs them.
@@ -109,7 +109,7 @@ impl Etcd {
             member
         };
         let members = clients.iter().zip(peers).enumerate().map(start).collect();
-        let etcd = Self { members, clients: clients.to_vec(), _dir: dir };
+        let etcd = Self { members, clients: clients.to_vec(), dir };
         etcd.targets().await;
         Ok(etcd)
     }
@@ -122,6 +122,16 @@ impl Etcd {
     /// The URL of the first member.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.clients[0])
+    }
+
+    /// The URLs of all members.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.clients.iter().map(|at| format!("http://{at}")).collect()
+    }
+
+    /// The data dir of the first member.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("e0")
     }
 
     /// Client addresses, with the leader first.

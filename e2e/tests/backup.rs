@@ -8,7 +8,7 @@ use bytes::Bytes;
 use muster_client::api::lease::LeaseInfo;
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
-use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, put, range, revision};
+use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, program, put, range, revision};
 use muster_e2e::{Cluster, Plan, Process, binaries, eventually};
 use muster_etcd::messages::*;
 use muster_etcd::{Client, Method};
@@ -154,6 +154,40 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
+    // With this interval, the writes are only in the log when etcd dies.
+    let mut etcd = Etcd::start(program("etcd"), 1, &["--backend-batch-interval=1h"]).await.unwrap();
+    let source = connect(etcd.endpoint()).await.unwrap();
+    put(&source, "last", "write", 0).await;
+    let expected = everything(&source, 0).await;
+    etcd.members[0].kill();
+
+    let mut cluster = Plan::new(1).without_registry().lay();
+    let old = etcd.data_dir().display().to_string();
+    let new = cluster.nodes[0].dir().display().to_string();
+    for args in [
+        &["--data-dir", &old, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"][..],
+        &["restore", &old, "--data-dir", &new],
+        &["restore", &format!("{old}/member/snap/db"), "--data-dir", &new],
+    ] {
+        let said = run("muster-node", args, b"").await.exits(1).err;
+        assert!(said.contains("Start etcd") && said.contains("`muster restore FILE"), "{said}");
+    }
+    assert_eq!(fs::read_dir(&old).unwrap().count(), 1, "the node has written nothing");
+
+    etcd.members[0].spawn();
+    etcd.targets().await;
+    let file = cluster.folder("etcd.db").display().to_string();
+    etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
+    muster(&["restore", &file, "--data-dir", &new]).await.exits(0);
+    // An earlier release may have put its data beside etcd's. Such a node still starts.
+    fs::create_dir(format!("{new}/member")).unwrap();
+    cluster.nodes[0].start().await;
+    assert!(cluster.nodes[0].process.has_logged("also holds data of etcd"));
+    assert_eq!(everything(&connect(cluster.endpoint(0)).await.unwrap(), 0).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_follows_etcd_and_loses_no_write() {
     let (mut etcd, mut cluster) = tokio::join!(Etcd::single(), Cluster::start(3));
     let (from, url) = (etcd.endpoint(), cluster.endpoint(0));
@@ -203,4 +237,76 @@ async fn an_import_follows_etcd_and_loses_no_write() {
     let holder: LeaderResponse = target.call(Method::Leader, &LeaderRequest { name: "lock".into() }).await.unwrap();
     let holder = holder.kv.unwrap();
     assert!(holder.key == "lock/8" && holder.create_revision > put(&source, "last", "", 0).await, "{holder:?}");
+}
+
+/// The leases of a store with their TTLs, and then its keys with their leases: one line for each create revision.
+async fn leases_and_order(client: &Client) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Lease { id } in client.call::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let lease: LeaseTimeToLiveResponse = client.call(Method::LeaseTimeToLive, &request).await.unwrap();
+        lines.push(format!("lease {id}: {} s", lease.granted_ttl));
+    }
+    lines.sort();
+    let mut kvs = everything(client, 0).await;
+    kvs.sort_by_key(|kv| kv.create_revision);
+    for created in kvs.chunk_by(|one, other| one.create_revision == other.create_revision) {
+        lines.push(format!("{:?}", Vec::from_iter(created.iter().map(|kv| (&kv.key, kv.value.len(), kv.lease)))));
+    }
+    lines
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_keeps_the_leases_and_the_order_of_creation() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), Cluster::start(1));
+    let source = connect(etcd.endpoint()).await.unwrap();
+    let target = connect(cluster.endpoint(0)).await.unwrap();
+    let grant = async |client: &Client, id, ttl| {
+        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
+    };
+    let create_queue = async |name: &str| {
+        for number in (0..150).rev() {
+            put(&source, format!("{name}/{number:03}"), vec![0; number % 7 * 3_000], 0).await;
+        }
+        let twins = ["b", "a"].map(|key| PutRequest { key: format!("{name}/{key}").into(), ..Default::default() });
+        let together = TxnRequest { success: twins.map(RequestOp::from).into(), ..Default::default() };
+        source.call::<TxnResponse>(Method::Txn, &together).await.unwrap();
+        put(&source, format!("{name}/149"), "updated", 0).await;
+    };
+    for id in 1..=3 {
+        grant(&source, id, 300).await;
+        put(&source, format!("leased/{id}"), "", id).await;
+    }
+    create_queue("copied").await;
+    // An earlier import has left these leases.
+    grant(&target, 3, 900).await;
+    grant(&target, 4, 900).await;
+
+    let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--follow", "--replace"];
+    let mut import = Process::new("import", binaries::program("muster"), args.map(str::to_owned));
+    import.spawn();
+    eventually("the import follows", SOON, async || import.has_logged("following").then_some(())).await;
+    // So the import gets many events at once, and never sees that the lease 1 has ended.
+    import.pause();
+    for id in [1, 2] {
+        source.call::<Done>(Method::LeaseRevoke, &Lease { id }).await.unwrap();
+    }
+    grant(&source, 1, 3_600).await;
+    put(&source, "leased/1", "again", 1).await;
+    grant(&source, 5, 500).await;
+    create_queue("followed").await;
+    import.resume();
+    assert!(import.terminate(SOON).await.success(), "{}", import.whole_log());
+    assert_eq!(leases_and_order(&target).await, leases_and_order(&source).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_names_the_key_whose_value_is_too_large() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), Plan::new(1).args(&["--max-value-size", "64KiB"]).start());
+    let source = connect(etcd.endpoint()).await.unwrap();
+    put(&source, "small", "", 0).await;
+    put(&source, "huge", vec![0; 1_000_000], 0).await;
+    let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--replace"];
+    let said = muster(&args).await.exits(1).err;
+    assert!(said.contains("the key huge") && said.contains("--max-value-size"), "{said}");
 }

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::rounds;
 use muster_e2e::folder::edit;
-use muster_e2e::{Cluster, Load, Plan, eventually};
+use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually};
 
 /// A single node that has been started once and has some data.
 async fn lone() -> Cluster {
@@ -54,6 +55,48 @@ async fn two_nodes_with_one_data_dir() {
     names(&complaint(&said), &[&cluster.nodes[0].dir().display().to_string(), "--data-dir"]);
     assert!(cluster.nodes[0].is_running(), "the first node keeps running");
     cluster.usable().await;
+}
+
+fn assert_private(path: &Path) {
+    // A running server may have removed the file.
+    let Ok(metadata) = path.metadata() else { return };
+    assert_eq!(metadata.permissions().mode() & 0o077, 0, "other users have access to {}", path.display());
+    fs::read_dir(path).into_iter().flatten().for_each(|entry| assert_private(&entry.unwrap().path()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_data_is_private_and_wider_modes_get_a_warning() {
+    let mut cluster = Cluster::start(1).await;
+    let backup = cluster.folder("backup").display().to_string();
+    let restored = cluster.folder("restored").display().to_string();
+    run("muster", &["-e", &cluster.endpoint(0), "backup", &backup], b"").await.exits(0);
+    run("muster", &["restore", &backup, "--data-dir", &restored], b"").await.exits(0);
+    assert!(cluster.nodes[0].stop().await.success());
+    // The harness has created the data dir of the cluster's registry.
+    let args = ["--http", "127.0.0.1:0", "--data-dir", &cluster.folder("own-registry").display().to_string()];
+    let mut registry = Process::new("registry", binaries::program("muster-registry"), args.map(str::to_owned));
+    registry.spawn();
+    registry.ready().await;
+    for name in ["n1", "own-registry", "backup", "restored"] {
+        assert!(cluster.folder(name).exists(), "{name}");
+        assert_private(&cluster.folder(name));
+    }
+    assert!(!cluster.nodes[0].process.has_logged("other users"));
+
+    fs::set_permissions(cluster.nodes[0].dir(), fs::Permissions::from_mode(0o755)).unwrap();
+    cluster.nodes[0].start().await;
+    names(&cluster.nodes[0].process.run_log(), &["other users have access to --data-dir", "mode 755", "chmod"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn variables_of_etcd_get_a_warning_without_their_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["--data-dir", dir.path().to_str().unwrap(), "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
+    let node = Process::new("n1", binaries::program("muster-node"), args.map(str::to_owned));
+    let mut node = node.with_env("ETCD_ROOT_PASSWORD", "hunter2");
+    node.spawn();
+    node.ready().await;
+    assert!(node.has_logged("ETCD_ROOT_PASSWORD") && !node.has_logged("hunter2"), "{}", node.run_log());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,11 +18,12 @@ use muster_client::tls::FileError;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::{KeyFile, ReadKeysError};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_listener::{IoCause, Site};
+use muster_listener::{IoCause, Site, warn_unless_private};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::api::AppState;
 use crate::api::http::server::{self, Bound};
+use crate::backup::restore;
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::gossip;
@@ -97,6 +98,9 @@ pub enum StartError {
     /// A certificate or its key cannot be used.
     #[error(transparent)]
     Tls(#[from] FileError),
+    /// The data dir belongs to etcd.
+    #[error("{0} is a data dir of etcd, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
+    EtcdData(PathBuf),
     /// A restore was interrupted.
     #[error("{0} holds a part of a backup, because a restore was interrupted; run the same restore again")]
     Restoring(PathBuf),
@@ -152,7 +156,13 @@ fn engine_threads() -> usize {
 
 /// Runs until SIGTERM or SIGINT.
 pub fn run(flags: Flags) -> Result<(), StartError> {
-    if crate::backup::restore::is_unfinished(&flags.data_dir) {
+    warn_about_etcd_variables();
+    check_for_etcd_data(&flags.data_dir)?;
+    warn_unless_private("--data-dir", &flags.data_dir);
+    if let Some(token) = &flags.registry_token {
+        warn_unless_private("--registry-token", token);
+    }
+    if restore::is_unfinished(&flags.data_dir) {
         return Err(StartError::Restoring(flags.data_dir));
     }
     if set_aside::is_unfinished(&flags.data_dir) {
@@ -174,6 +184,29 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
             End::Reopen => info!("the disk has space again: the node opens its data dir again"),
         }
     }
+}
+
+/// Logs only the names, because the values may be secret.
+fn warn_about_etcd_variables() {
+    let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    let mut ignored: Vec<String> = names.filter(|name| name.starts_with("ETCD_")).collect();
+    ignored.sort();
+    if !ignored.is_empty() {
+        warn!("Muster ignores the variables of etcd: {}; `muster-node --help` lists its own", ignored.join(", "));
+    }
+}
+
+/// Refuses to start an empty store in place of etcd's, whose clients would conclude that all their keys were deleted.
+fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
+    if !restore::is_etcd_data_dir(dir) {
+        return Ok(());
+    }
+    if !Identity::exists(dir) {
+        return Err(StartError::EtcdData(dir.to_owned()));
+    }
+    // Releases before 3.4 started here, and the node must keep serving the data that it got since.
+    warn!("{} also holds data of etcd, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
+    Ok(())
 }
 
 /// Sets the data of a rolled-back node aside, or finishes that after a crash.
@@ -265,12 +298,8 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
 /// The keys of `--keys-file`.
 fn keys(flags: &Flags) -> Result<Keyring, StartError> {
     let Some(path) = &flags.keys_file else { return Ok(Keyring::default()) };
-    let file = KeyFile::new(path);
-    let ring = file.read()?;
-    if file.is_exposed() {
-        warn!("other users may read the keys in {0}; protect the file with `chmod 600 {0}`", path.display());
-    }
-    Ok(ring)
+    warn_unless_private("--keys-file", path);
+    Ok(KeyFile::new(path).read()?)
 }
 
 async fn bind(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, TcpListener)), StartError> {

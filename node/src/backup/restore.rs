@@ -23,6 +23,11 @@ use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
 use crate::storage::state::StateError;
 use crate::storage::{self, Position, Storage, StorageOptions};
 
+/// How the data in a data dir of etcd gets into Muster. Only etcd can replay its log, so it has to run once more.
+pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data dir, because the last writes may be only in its log. Then \
+    run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost its majority, see \
+    \"From a data dir\" in docs/etcd.md";
+
 const MARKER: &str = "restoring";
 /// The start of 2026, in seconds since 1970.
 const EPOCH: u64 = 1_767_225_600;
@@ -44,6 +49,11 @@ enum Source {
 /// Whether a restore has begun in a data dir and has not ended.
 pub fn is_unfinished(dir: &Path) -> bool {
     dir.join(MARKER).exists()
+}
+
+/// Whether etcd has used a folder as its data dir. The content of `member` may be readable only by etcd's user.
+pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
+    dir.join("member").is_dir()
 }
 
 /// Restores a file into the data dir of `flags`. Returns the text for the operator.
@@ -77,6 +87,9 @@ fn first_revision(head: &Head, now: u64) -> u64 {
 }
 
 fn open(path: &Path) -> io::Result<(Head, Source)> {
+    if is_etcd_data_dir(path) {
+        return Err(io::Error::other(format!("it is a data dir of etcd. {ETCD_ADVICE}")));
+    }
     let mut file = BufReader::new(File::open(path)?);
     let opened = match super::read_head(&mut file)? {
         Some(head) => Some((Ok(head), Source::Backup(file))),
@@ -85,7 +98,10 @@ fn open(path: &Path) -> io::Result<(Head, Source)> {
     let (head, source) =
         opened.ok_or_else(|| io::Error::other("it is neither a backup of Muster nor a snapshot of etcd"))?;
     if !checksum::is_intact(path)? {
-        let hint = if let Source::Etcd(_) = source { ", or `etcdctl snapshot save` has not made it" } else { "" };
+        let hint = match source {
+            Source::Etcd(_) => format!(", or it comes from a data dir of etcd. {ETCD_ADVICE}"),
+            Source::Backup(_) => String::new(),
+        };
         return Err(io::Error::other(format!("its checksum is wrong, so it is incomplete or damaged{hint}")));
     }
     match head? {

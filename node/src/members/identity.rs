@@ -101,6 +101,11 @@ impl IdentityError {
 }
 
 impl Identity {
+    /// Whether a node has used this data dir.
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(FILE).exists()
+    }
+
     /// Reads the identity of a data dir, or creates one. With data of a cluster (`part_of_cluster`) there must be one.
     pub fn open(dir: &Path, part_of_cluster: bool) -> Result<Self, IdentityError> {
         let path = dir.join(FILE);
