@@ -3,6 +3,7 @@
 
 mod differential;
 mod fairness;
+mod faults;
 mod hostile;
 mod kubernetes;
 mod locks;
