@@ -437,7 +437,7 @@ async fn too_many_open_files_are_not_reported_as_damage() {
     let mut refused = 0;
     for files in 8..=32 {
         let script = format!("ulimit -n {files}; exec timeout 5 \"$@\"");
-        let node = muster_e2e::binaries::program("muster-node");
+        let node = binaries::program("muster-node");
         let mut command = tokio::process::Command::new("bash");
         command.args(["-c", &script, "bash"]).arg(node).arg("--data-dir").arg(cluster.nodes[0].dir());
         let output = command.args(["--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"]).output().await.unwrap();

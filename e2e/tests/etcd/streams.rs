@@ -68,6 +68,50 @@ async fn long_ranges_and_revisions_arrive_whole() {
     );
 }
 
+/// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events.
+#[tokio::test]
+async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
+    let count = std::env::var("MUSTER_ETCD_DELETED_MB").map_or(11, |text| text.parse().unwrap());
+    let cluster = super::empty(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    for number in 0..count {
+        put(&client, format!("k/{number:04}"), vec![0; 1_000_000], 0).await;
+    }
+    let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
+    let deleted = revision(&client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().header);
+    put(&client, "k/later", "", 0).await;
+    let create = WatchCreateRequest { prev_kv: true, start_revision: deleted, ..watching("k/") };
+    let assert_whole = |events: &[Event]| {
+        let previous = events.iter().flat_map(|event| &event.prev_kv).map(|kv| (kv.key.clone(), kv.value.len()));
+        assert!(previous.eq((0..count).map(|number| (Bytes::from(format!("k/{number:04}")), 1_000_000))));
+    };
+    for fragment in [true, false] {
+        let (mut stream, _) = watch(&client, WatchCreateRequest { fragment, ..create.clone() }).await;
+        let mut response: WatchResponse = next(&mut stream).await;
+        assert_eq!((response.compact_revision, response.fragment), (0, fragment));
+        let mut events = response.events;
+        while response.fragment {
+            response = next(&mut stream).await;
+            events.extend(response.events);
+        }
+        assert_whole(&events);
+        assert_eq!(next::<WatchResponse>(&mut stream).await.events[0].kv.as_ref().unwrap().key, "k/later");
+    }
+
+    let request = WatchRequest { create_request: Some(create), ..Default::default() };
+    let http = muster_e2e::http::builder(&Default::default()).build().unwrap();
+    let mut over_json = http.post(cluster.nodes[0].url("/v3/watch")).body(request.to_json()).send().await.unwrap();
+    let mut text = String::new();
+    let mut lines = 0;
+    while lines < 2 {
+        let chunk = String::from_utf8(over_json.chunk().await.unwrap().unwrap().into()).unwrap();
+        lines += chunk.matches('\n').count();
+        text += &chunk;
+    }
+    let line: Value = serde_json::from_str(text.lines().nth(1).unwrap()).unwrap();
+    assert_whole(&WatchResponse::read(&line["result"], &[]).unwrap().events);
+}
+
 #[tokio::test]
 async fn events_are_packed_into_responses_as_in_etcd() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));

@@ -316,6 +316,11 @@ impl Watcher {
         self.watches.progress(self.id)
     }
 
+    /// Another watch of the same keys, which reads their events again.
+    pub fn again_from(&self, revision: u64) -> Self {
+        self.watches.watch(self.keys.clone(), revision)
+    }
+
     /// Its keys.
     pub fn keys(&self) -> &Keys {
         &self.keys

@@ -52,24 +52,42 @@ impl Codec {
     }
 
     /// The parts of a watch's response. `head` has all of its fields except the events.
-    pub(super) fn encode_events(self, head: &WatchResponse, mut events: Vec<Bytes>) -> Vec<Bytes> {
+    pub(super) fn encode_events(self, head: &WatchResponse, events: Vec<Bytes>) -> Vec<Bytes> {
+        if events.is_empty() {
+            return vec![self.encode_item(head)];
+        }
+        let beginning = self.begin_events(head, events.iter().map(Bytes::len).sum());
+        self.continue_events(Some(beginning), events, true)
+    }
+
+    /// The beginning of a watch's response whose encoded events take `length` bytes.
+    pub(super) fn begin_events(self, head: &WatchResponse, length: usize) -> Bytes {
         match self {
-            _ if events.is_empty() => vec![self.encode_item(head)],
             Self::Grpc => {
                 let head = prost::Message::encode_to_vec(head);
-                let prefix = grpc::prefix((head.len() + events.iter().map(Bytes::len).sum::<usize>()) as u32);
-                events.insert(0, [&prefix[..], &head].concat().into());
-                events
+                [&grpc::prefix((head.len() + length) as u32)[..], &head].concat().into()
             }
             Self::Json => {
                 let mut head = head.to_json();
                 head.pop();
-                let mut parts = vec![[b"{\"result\":", &head[..], b",\"events\":["].concat().into()];
-                parts.extend(events.into_iter().flat_map(|event| [Bytes::from_static(b","), event]).skip(1));
-                parts.push(Bytes::from_static(b"]}}\n"));
-                parts
+                [b"{\"result\":", &head[..], b",\"events\":["].concat().into()
             }
         }
+    }
+
+    /// The parts for some events of that response. The first events follow its `beginning`.
+    pub(super) fn continue_events(self, beginning: Option<Bytes>, events: Vec<Bytes>, is_last: bool) -> Vec<Bytes> {
+        let is_first = beginning.is_some();
+        let mut parts = Vec::from_iter(beginning);
+        match self {
+            Self::Grpc => parts.extend(events),
+            Self::Json => {
+                let with_commas = events.into_iter().flat_map(|event| [Bytes::from_static(b","), event]);
+                parts.extend(with_commas.skip(usize::from(is_first)));
+                parts.extend(is_last.then_some(Bytes::from_static(b"]}}\n")));
+            }
+        }
+        parts
     }
 
     /// The beginning of a long response. Further keys follow, which take `rest` bytes in protobuf.

@@ -13,6 +13,7 @@ mod cluster;
 mod codec;
 mod election;
 mod error;
+mod events;
 #[cfg(test)]
 pub(crate) mod fuzz;
 pub(super) mod grpc;

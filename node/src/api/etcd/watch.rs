@@ -14,15 +14,15 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
 use muster_etcd::Status;
-use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse};
-use muster_listener::{Outgoing, Parts, Share};
+use muster_etcd::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use muster_listener::{Parts, Share};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::range::{key_value, keys};
-use super::{Call, Codec, LONGEST_WAIT, Messages, Reply};
+use super::events::{Batch, LargeRevision, Source};
+use super::range::keys;
+use super::{Call, LONGEST_WAIT, Messages, Reply};
 use crate::kv::keys::Span;
-use crate::kv::watch::Watcher;
-use crate::kv::{self, Freshness, Keys, ReadError, Rejection};
+use crate::kv::{Freshness, Keys, ReadError, Rejection};
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -33,24 +33,20 @@ const LOOK: Duration = Duration::from_millis(2);
 const FRAGMENT: usize = 3 << 19;
 /// 262,144 watches on a node take about 300 MB.
 const MOST_WATCHES: usize = 1 << 18;
-/// The memory that a waiting event takes in addition to its encoding.
-const OVERHEAD: usize = 96;
-/// 256 MiB of one revision's events may wait for the rest of it.
-const MAX_REVISION: usize = 256 << 20;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
-/// Encoded events, each with its revision.
-type Events = Vec<(u64, Bytes)>;
-/// The events of whole revisions.
-type Batch = Result<Events, ReadError>;
+/// A batch with its memory, or the reason why its watch cannot go on.
+type Delivery = Result<(Batch, Share), ReadError>;
 
 struct Watches {
     call: Call,
     requests: stream::Fuse<Messages>,
     open: BTreeMap<i64, Open>,
-    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Batch, Share)>>>,
+    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Delivery)>>>,
     next_id: i64,
+    /// A response that is being sent in pieces. All others wait for it.
+    large: Option<(WatchResponse, Box<LargeRevision>)>,
     /// Responses, each with its encoded events.
     ready: VecDeque<(WatchResponse, Vec<Bytes>)>,
     /// The memory of these events.
@@ -83,6 +79,7 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         open: BTreeMap::new(),
         batches: SelectAll::new(),
         next_id: 0,
+        large: None,
         ready: VecDeque::new(),
         share: None,
         sent: 0,
@@ -96,6 +93,12 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
 impl Watches {
     async fn next(&mut self) -> Result<Parts, Status> {
         loop {
+            if let Some((head, large)) = &mut self.large {
+                match Box::pin(large.next(&self.call, head)).await? {
+                    Some(parts) => return Ok(self.call.app.events.message(self.call.caller.address, &parts)),
+                    None => self.large = None,
+                }
+            }
             if let Some((head, events)) = self.ready.pop_front() {
                 if self.ready.is_empty() {
                     self.share = None;
@@ -105,10 +108,7 @@ impl Watches {
             }
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
-                Some((id, batch, share)) = self.batches.next() => {
-                    self.share = Some(share);
-                    self.deliver(id, batch)?;
-                }
+                Some((id, batch)) = self.batches.next() => self.deliver(id, batch)?,
                 () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
                 () = async { sleep(LOOK).await }, if self.asked.is_some() => {}
                 else => std::future::pending().await,
@@ -169,14 +169,9 @@ impl Watches {
             id,
             Open { keys, start, created: revision, fragments: request.fragment, is_quiet, progress, cancel },
         );
-        let wanted = [Filter::NOPUT, Filter::NODELETE].map(|filter| !request.filters.contains(&filter));
-        let previous_after = request.prev_kv.then(|| keyspace.history().unwrap_or_default().floor.min(start));
-        let source = Source { call: self.call.clone(), watcher, wanted, previous_after, held: Vec::new() };
-        let batches = stream::unfold(source, move |mut source| async move {
-            let mut share = source.call.app.events.budget().share(source.call.caller.address);
-            let batch = source.next(&mut share).await;
-            Some(((id, batch, share), source))
-        });
+        let source = Source::new(self.call.clone(), watcher, &request);
+        let batches =
+            stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
         self.batches.push(Abortable::new(batches.boxed_local(), registration));
         Ok(Ok(()))
     }
@@ -216,24 +211,33 @@ impl Watches {
         }
     }
 
-    fn deliver(&mut self, id: i64, batch: Batch) -> Result<(), Status> {
+    fn deliver(&mut self, id: i64, batch: Delivery) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
-        let events = match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
-            (Ok(()), Ok(batch)) => batch,
-            (Ok(()), Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
-                self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
-                return Ok(());
-            }
-            (Ok(()), Err(error)) => return Err(error.into()),
-            (Err(denial), _) => {
-                self.cancel(WatchResponse { cancel_reason: Status::from(denial).to_string(), ..self.response(id, 0) });
-                return Ok(());
-            }
-        };
+        let (Batch { large, events }, share) =
+            match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
+                (Ok(()), Ok(batch)) => batch,
+                (Ok(()), Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
+                    self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
+                    return Ok(());
+                }
+                (Ok(()), Err(error)) => return Err(error.into()),
+                (Err(denial), _) => {
+                    self.cancel(WatchResponse {
+                        cancel_reason: Status::from(denial).to_string(),
+                        ..self.response(id, 0)
+                    });
+                    return Ok(());
+                }
+            };
         open.is_quiet = open.is_quiet.and(Some(false));
         let limit = if open.fragments { FRAGMENT } else { usize::MAX };
         self.sent = self.sent.max(events.last().map_or(0, |(revision, _)| *revision));
         let created = open.created;
+        self.share = Some(share);
+        if let Some(large) = large {
+            self.sent = self.sent.max(large.revision);
+            self.large = Some((self.response(id, large.revision.max(created)), large));
+        }
         let (past, new) = events.split_at(events.partition_point(|(revision, _)| *revision <= created));
         if !past.is_empty() {
             self.send_events(self.response(id, created), past, limit);
@@ -285,76 +289,4 @@ impl Watches {
             self.asked = None;
         }
     }
-}
-
-/// The events of one watch.
-struct Source {
-    call: Call,
-    watcher: Watcher,
-    /// Whether it wants puts, and whether it wants deletes.
-    wanted: [bool; 2],
-    /// Events after this revision have their previous values. Those of the compaction revision count as compacted.
-    previous_after: Option<u64>,
-    /// Events of a revision that is not complete yet.
-    held: Events,
-}
-
-impl Source {
-    /// The next events. Their memory is added to `share`.
-    async fn next(&mut self, share: &mut Share) -> Batch {
-        let outgoing = &self.call.app.events;
-        let client = self.call.caller.address;
-        let mut overdraft = None;
-        let mut bytes = 0;
-        let mut counted = 0;
-        loop {
-            let events = if self.held.is_empty() {
-                outgoing.with_room(client, async || self.watcher.next().await).await?
-            } else {
-                if overdraft.is_none() {
-                    overdraft = outgoing.room_or_overdraft(client).await;
-                }
-                self.watcher.next().await?
-            };
-            let wanted = events.iter().filter(|event| self.wanted[usize::from(event.current.is_none())]);
-            for event in wanted {
-                let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
-                self.held.push((event.at.revision, encoded(&self.call, event, previous)));
-            }
-            let new = || self.held[counted..].iter().map(|(_, event)| event);
-            share.charge(new().map(|event| OVERHEAD + if Outgoing::is_shared(event) { 0 } else { event.len() }).sum());
-            bytes += new().map(|event| OVERHEAD + event.len()).sum::<usize>();
-            counted = self.held.len();
-            let progress = self.watcher.progress();
-            let complete = self.held.partition_point(|(revision, _)| *revision <= progress);
-            if complete > 0 {
-                let rest = self.held.split_off(complete);
-                return Ok(std::mem::replace(&mut self.held, rest));
-            }
-            if bytes > MAX_REVISION {
-                // This error makes the client read the keys again.
-                return Err(Rejection::Compacted { oldest: progress + 2 }.into());
-            }
-        }
-    }
-}
-
-/// An event as a response carries it. All watches with the same codec share it.
-fn encoded(call: &Call, event: &kv::Event, previous: bool) -> Bytes {
-    let forms = match call.codec {
-        Codec::Grpc => &event.as_protobuf,
-        Codec::Json => &event.as_json,
-    };
-    let encode = || call.app.events.shared(call.caller.address, call.codec.encode_event(message(event, previous)));
-    forms[usize::from(previous)].get_or_init(encode).clone()
-}
-
-fn message(event: &kv::Event, previous: bool) -> Event {
-    let key = event.key.clone();
-    let (kind, kv) = match event.current.clone() {
-        Some(current) => (EventType::PUT, key_value(key, current)),
-        None => (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() }),
-    };
-    let prev_kv = event.previous.clone().filter(|_| previous).map(|found| key_value(event.key.clone(), found));
-    Event { kind, kv: Some(kv), prev_kv }
 }

@@ -1,0 +1,197 @@
+//! The events of one watch, encoded and in whole revisions.
+//!
+//! One delete may have gigabytes of previous values, and gRPC needs the length of a response before its content. So a
+//! [`LargeRevision`] is read from the history twice: first to measure it, and then to send it piece by piece.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchResponse};
+use muster_etcd::{Code, Status};
+use muster_listener::{Outgoing, Share};
+
+use super::range::key_value;
+use super::{Call, Codec};
+use crate::kv::watch::Watcher;
+use crate::kv::{self, ReadError};
+use crate::storage::state::Hold;
+
+/// The memory that a waiting event takes in addition to its encoding.
+const OVERHEAD: usize = 96;
+/// 8 MiB of a revision's events may wait in memory for the rest of it.
+const MAX_HELD: usize = 8 << 20;
+
+/// Encoded events, each with its revision.
+type Events = Vec<(u64, Bytes)>;
+
+/// Whole revisions.
+pub(super) struct Batch {
+    /// It comes before the other events.
+    pub(super) large: Option<Box<LargeRevision>>,
+    pub(super) events: Events,
+}
+
+/// Reads the batches of a watch.
+pub(super) struct Source {
+    call: Call,
+    watcher: Watcher,
+    options: Options,
+    /// Events of a revision that is not complete yet.
+    held: Events,
+}
+
+/// The response for a revision that is too large to wait in memory.
+pub(super) struct LargeRevision {
+    pub(super) revision: u64,
+    watcher: Watcher,
+    options: Options,
+    /// Bytes of all its encoded events.
+    length: usize,
+    /// Bytes of the events that were sent.
+    sent: usize,
+    _hold: Hold,
+}
+
+/// What the client has asked for.
+#[derive(Clone, Copy)]
+struct Options {
+    puts: bool,
+    deletes: bool,
+    fragments: bool,
+    /// Events after this revision have their previous values. Those of the compaction revision count as compacted.
+    previous_after: Option<u64>,
+}
+
+impl Source {
+    pub(super) fn new(call: Call, watcher: Watcher, request: &WatchCreateRequest) -> Self {
+        let floor = call.app.keyspace.history().unwrap_or_default().floor;
+        let options = Options {
+            puts: !request.filters.contains(&Filter::NOPUT),
+            deletes: !request.filters.contains(&Filter::NODELETE),
+            fragments: request.fragment,
+            previous_after: request.prev_kv.then_some(floor.min(request.start_revision as u64)),
+        };
+        Self { call, watcher, options, held: Vec::new() }
+    }
+
+    /// The next batch, and its share of the memory for watches.
+    pub(super) async fn next(&mut self) -> Result<(Batch, Share), ReadError> {
+        let app = self.call.app.clone();
+        let client = self.call.caller.address;
+        let mut share = app.events.budget().share(client);
+        let mut overdraft = None;
+        let mut bytes = 0;
+        let mut counted = 0;
+        let large = loop {
+            let events = if self.held.is_empty() {
+                app.events.with_room(client, async || self.watcher.next().await).await?
+            } else {
+                if overdraft.is_none() {
+                    overdraft = app.events.room_or_overdraft(client).await;
+                }
+                self.watcher.next().await?
+            };
+            self.held.extend(self.options.encode(&self.call, &events));
+            let new = &self.held[counted..];
+            share.charge(unshared_memory(new));
+            bytes += new.iter().map(|(_, event)| OVERHEAD + event.len()).sum::<usize>();
+            counted = self.held.len();
+            match self.held.first() {
+                Some(&(revision, _)) if revision <= self.watcher.progress() => break None,
+                Some(&(revision, _)) if bytes > MAX_HELD => {
+                    drop(overdraft);
+                    share = app.events.budget().share(client);
+                    let large = Box::pin(self.measure(revision)).await?;
+                    share.charge(unshared_memory(&self.held));
+                    break Some(Box::new(large));
+                }
+                _ => {}
+            }
+        };
+        let progress = self.watcher.progress();
+        let incomplete = self.held.split_off(self.held.partition_point(|(revision, _)| *revision <= progress));
+        Ok((Batch { large, events: std::mem::replace(&mut self.held, incomplete) }, share))
+    }
+
+    /// Reads to the end of a revision, and keeps only the length of its events.
+    async fn measure(&mut self, revision: u64) -> Result<LargeRevision, ReadError> {
+        let hold = self.call.app.keyspace.hold_history(Some(revision - 1));
+        let mut length = 0;
+        loop {
+            let measured = self.held.extract_if(.., |(of, _)| *of == revision);
+            length += measured.map(|(_, event)| event.len()).sum::<usize>();
+            if self.watcher.progress() >= revision {
+                let watcher = self.watcher.again_from(revision);
+                return Ok(LargeRevision { revision, watcher, options: self.options, length, sent: 0, _hold: hold });
+            }
+            let events = self.watcher.step().await?;
+            self.held.extend(self.options.encode(&self.call, &events));
+        }
+    }
+}
+
+impl LargeRevision {
+    /// The next fragment, or the next piece of the only response. `None` after the last.
+    ///
+    /// It does not wait for room, which other watches of the stream may hold until this response is complete.
+    pub(super) async fn next(&mut self, call: &Call, head: &WatchResponse) -> Result<Option<Vec<Bytes>>, Status> {
+        if self.sent == self.length {
+            return Ok(None);
+        }
+        let mut events = Vec::new();
+        while events.is_empty() {
+            let mut read = self.watcher.next().await?;
+            read.retain(|event| event.at.revision == self.revision);
+            events.extend(self.options.encode(call, &read).map(|(_, event)| event));
+        }
+        let is_first = self.sent == 0;
+        self.sent += events.iter().map(Bytes::len).sum::<usize>();
+        let is_last = self.sent == self.length;
+        if self.options.fragments {
+            return Ok(Some(call.codec.encode_events(&WatchResponse { fragment: !is_last, ..head.clone() }, events)));
+        }
+        if i32::try_from(self.length).is_err() {
+            return Err(Status::new(
+                Code::ResourceExhausted,
+                "the events of a revision exceed 2 GiB; ask for fragments",
+            ));
+        }
+        let beginning = is_first.then(|| call.codec.begin_events(head, self.length));
+        Ok(Some(call.codec.continue_events(beginning, events, is_last)))
+    }
+}
+
+impl Options {
+    /// Encodes the events that pass the filters.
+    fn encode(self, call: &Call, events: &[Arc<kv::Event>]) -> impl Iterator<Item = (u64, Bytes)> {
+        let wanted = events.iter().filter(move |event| if event.current.is_some() { self.puts } else { self.deletes });
+        wanted.map(move |event| {
+            let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
+            (event.at.revision, encoded(call, event, previous))
+        })
+    }
+}
+
+fn unshared_memory(events: &[(u64, Bytes)]) -> usize {
+    events.iter().map(|(_, event)| OVERHEAD + if Outgoing::is_shared(event) { 0 } else { event.len() }).sum()
+}
+
+/// An event as a response carries it. All watches with the same codec share it.
+fn encoded(call: &Call, event: &kv::Event, previous: bool) -> Bytes {
+    let forms = match call.codec {
+        Codec::Grpc => &event.as_protobuf,
+        Codec::Json => &event.as_json,
+    };
+    let encode = || call.app.events.shared(call.caller.address, call.codec.encode_event(message(event, previous)));
+    forms[usize::from(previous)].get_or_init(encode).clone()
+}
+
+fn message(event: &kv::Event, previous: bool) -> Event {
+    let key = event.key.clone();
+    let (kind, kv) = match event.current.clone() {
+        Some(current) => (EventType::PUT, key_value(key, current)),
+        None => (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() }),
+    };
+    let prev_kv = event.previous.clone().filter(|_| previous).map(|found| key_value(event.key.clone(), found));
+    Event { kind, kv: Some(kv), prev_kv }
+}
