@@ -35,8 +35,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::service::Keyspace;
 use super::{
-    Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
-    ReadError, Step, Txn, WriteError,
+    Author, ClusterVersion, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin,
+    PageQuery, Put, ReadError, Step, Txn, WriteError,
 };
 
 /// Ten years. A cleanup waits for a leader without a limit, because no lease expires meanwhile.
@@ -288,12 +288,14 @@ impl<'a> Waiter<'a> {
         let keyspace = self.keyspace.clone();
         let key = self.key.clone();
         let author = self.request.author.clone();
+        // A node of release 3.3 reports a lock without a claim, and a client that polls may ask such a node next.
+        let may_delete = self.request.wait.is_none() || keyspace.version() >= ClusterVersion::V3_4;
         let (answer, answered) = oneshot::channel();
         self.cleanup = Some(Cleanup::prepare(self.keyspace, async move {
             let written = put_if(&keyspace, txn, &author, FOR_EVER).await;
             let _: Result<_, _> = answer.send(written.clone());
             let revision = written.ok().flatten()?;
-            Some(Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
+            may_delete.then(|| Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
         }));
         match timeout(self.request.timeout, answered).await {
             Ok(Ok(written)) => written,
