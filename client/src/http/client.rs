@@ -128,7 +128,12 @@ impl Client {
 
     /// Sends a request until a node answers with success, or with 404 to a read. Until the deadline, it repeats the
     /// request where that is safe, and avoids nodes that do not answer.
-    pub(super) async fn call(&self, request: &Request, aim: Aim, within: Option<Duration>) -> Result<Answer, Error> {
+    pub(super) async fn call(
+        &self,
+        request: &Request,
+        mut aim: Aim,
+        within: Option<Duration>,
+    ) -> Result<Answer, Error> {
         let timeout = within.unwrap_or(self.shared.settings.timeout).min(FOR_EVER);
         let deadline = Instant::now() + timeout;
         let latest = request.writes.then(|| deadline - time_to_answer(timeout));
@@ -154,6 +159,7 @@ impl Client {
                 Err(failed) => failed,
             };
             let pause = self.after(&node, request, aim, &failed, &mut attempts);
+            aim = self.routes().without_owner(aim, &node);
             let hopeless = attempts.nobody_there && !self.shared.answered.load(Ordering::Relaxed);
             let next = attempts.add(&node, request, failed);
             if !attempts.unknown {

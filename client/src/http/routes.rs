@@ -131,6 +131,14 @@ impl Routes {
         }
     }
 
+    /// The aim for the rest of a call that has failed at this address. The registry still lists an owner that is cut off
+    /// from the other owners, so its next list would send the call back there.
+    pub(super) fn without_owner(&self, aim: Aim, endpoint: &str) -> Aim {
+        let Aim::Owners(owners) = aim else { return aim };
+        let failed = self.index(endpoint).and_then(|index| self.known[index].id);
+        Aim::Owners(owners.map(|owner| owner.filter(|_| owner != failed)))
+    }
+
     fn leader(&self) -> Option<&Known> {
         self.known.iter().find(|known| self.leader.is_some() && known.id == self.leader)
     }
