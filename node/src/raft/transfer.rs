@@ -217,7 +217,7 @@ mod tests {
         let passing = tokio::spawn(node.transfer.clone().pass_on(id(2), silent));
         while write().await.is_ok() {}
         // Deposed for another reason, it is elected again while the transfer goes on.
-        node.transfer.step_down(id(2), first).await.unwrap();
+        node.transfer.step_down(Some(id(2)), first, "a test").await.unwrap();
         leads(first).await;
         assert!(!passing.is_finished(), "the next successors are asked in a later term");
         assert!(matches!(passing.await.unwrap(), Err(AdminRefusal::Timeout(_))), "no node took over");
