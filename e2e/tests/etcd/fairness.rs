@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use muster_e2e::cli::muster_reading;
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
+use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Http, Plan, binaries, eventually, strangers};
 use muster_etcd::messages::*;
 use muster_etcd::{Client, Method, Status, Stream};
@@ -39,8 +40,8 @@ async fn read_until(socket: &mut TcpStream, end: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-async fn with_root() -> Cluster {
-    let cluster = Cluster::start(1).await;
+async fn with_root(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes).await;
     muster_reading(&["-e", &cluster.endpoint(0), "user", "add", "root"], b"secret\n").await.exits(0);
     cluster
 }
@@ -143,7 +144,7 @@ async fn abandoned_calls_do_not_close_their_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_without_credentials_leave_room_for_users() {
-    let cluster = with_root().await;
+    let cluster = with_root(1).await;
     let mut streams = Vec::new();
     for _ in 0..7 {
         let anonymous = connect(cluster.endpoint(0)).await.unwrap();
@@ -165,7 +166,7 @@ async fn calls_without_credentials_leave_room_for_users() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_passwords_hold_up_no_other_login() {
     const FAILURES: &str = "muster_auth_failures_total";
-    let cluster = with_root().await;
+    let cluster = with_root(1).await;
     let to = cluster.nodes[0].http();
     let mut guesses = Vec::new();
     // One other address with many connections, and one connection from the user's own address.
@@ -188,8 +189,28 @@ async fn wrong_passwords_hold_up_no_other_login() {
 }
 
 #[tokio::test]
+async fn few_requests_without_credentials_wait_for_a_leader() {
+    let Some(()) = needs("many open files", strangers::open_files(4_000)) else { return };
+    let mut cluster = with_root(3).await;
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let node = &cluster.nodes[0];
+    eventually("requests wait for a leader", SOON, async || {
+        let answer = cluster.http.delete(node.url("/kv?timeout=10ms")).send().await.ok()?;
+        (answer.status == 503).then_some(())
+    })
+    .await;
+    let request = b"DELETE /kv?timeout=60s HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let mut crowd = strangers::connect(node.http(), 1_025, request).await;
+    let answers = crowd.iter_mut().map(|socket| Box::pin(read_until(socket, "}}")));
+    let first = futures_util::future::select_all(answers).await.0;
+    assert!(first.starts_with("HTTP/1.1 429"), "{first}");
+    cluster.http.get(node.url("/kv")).header("Authorization", "Basic cm9vdDpzZWNyZXQ=").ok().await;
+}
+
+#[tokio::test]
 async fn a_health_check_tries_no_password() {
-    let cluster = with_root().await;
+    let cluster = with_root(1).await;
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
     client.metadata.insert("authorization", "Basic cm9vdDpndWVzcw==".parse().unwrap());
     client.call::<HealthResponse>(Method::HealthCheck, &HealthRequest::default()).await.unwrap();
@@ -198,7 +219,7 @@ async fn a_health_check_tries_no_password() {
 
 #[tokio::test]
 async fn a_stream_is_refused_after_its_first_request() {
-    let cluster = with_root().await;
+    let cluster = with_root(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let began = Instant::now();
     let mut stream = client.open(Method::LeaseKeepAlive).await.unwrap();

@@ -9,12 +9,14 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_listener::{Budget, NoRoom, Remote, Share};
+use muster_listener::{Budget, NoRoom, Peer, Remote, Share};
 
 /// 4,096 requests: several hundred milliseconds of work at full speed. More requests would only wait longer.
 const MAX_IN_FLIGHT: usize = 4_096;
 /// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
 const MAX_WAITING: usize = 4_096;
+/// 1,024 of the requests in flight may wait for a leader before their clients are identified.
+const MAX_UNIDENTIFIED: usize = 1_024;
 /// 64 MiB of bodies that are being received or are not written yet. Four of the largest kind always fit.
 const BODY_BUDGET: usize = 64 << 20;
 
@@ -33,6 +35,7 @@ impl From<NoRoom> for Overloaded {
 pub(crate) struct Admission {
     in_flight: AtomicUsize,
     waiting: Budget,
+    unidentified: Budget,
     bodies: Budget,
 }
 
@@ -50,7 +53,12 @@ pub(crate) struct Aside<'a> {
 impl Admission {
     pub(crate) fn new(max_value_size: usize) -> Self {
         let bodies = Budget::new(BODY_BUDGET.max(max_value_size.saturating_mul(5)));
-        Self { in_flight: AtomicUsize::new(0), waiting: Budget::new(MAX_WAITING), bodies }
+        Self {
+            in_flight: AtomicUsize::new(0),
+            waiting: Budget::new(MAX_WAITING),
+            unidentified: Budget::new(MAX_UNIDENTIFIED),
+            bodies,
+        }
     }
 
     /// Admits a request. Health checks and metrics are `always` admitted.
@@ -60,6 +68,12 @@ impl Admission {
         let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
         let request = InFlight(&self.in_flight);
         if always || before < MAX_IN_FLIGHT { Ok(request) } else { Err(Overloaded) }
+    }
+
+    /// Admits a wait that comes before the check of credentials. A [trusted](Peer::trust) connection needs no place.
+    pub(crate) fn unidentified(&self, peer: Option<&Peer>) -> Result<Option<Share>, Overloaded> {
+        let untrusted = peer.filter(|peer| !peer.is_trusted());
+        Ok(untrusted.map(|peer| self.unidentified.take(peer.address, 1)).transpose()?)
     }
 
     /// Admits a body of up to `bytes` bytes if they would fit now. [`Share::grow`] counts them as they arrive.

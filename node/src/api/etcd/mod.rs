@@ -183,10 +183,12 @@ async fn admit<R>(
         app.gate.recognize(proof, peer);
     }
     if needs_leader && app.keyspace.leader().is_none() {
+        let _place = app.admission.unidentified(peer)?;
         Box::pin(require_leader(app)).await?;
     }
     let timeout = timeout.map_or(LONGEST_WAIT, |given| given.min(LONGEST_WAIT));
     if !is_health(method) && (!works_alone(method) || app.keyspace.has_data().is_err()) {
+        let _place = app.admission.unidentified(peer)?;
         app.keyspace.get_in_touch(timeout).await?;
     }
     if !is_health(method) && app.keyspace.history().is_none() {

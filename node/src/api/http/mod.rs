@@ -375,6 +375,7 @@ async fn guarded(
         // The ring works without a leader, and then goes by the users that this node has.
         app.keyspace.has_data()?;
     } else if (needs_leader || at.route == Route::Backup) && !app.keyspace.is_in_touch() {
+        let _place = app.admission.unidentified(muster_listener::peer(request).as_deref())?;
         Box::pin(app.keyspace.get_in_touch(Query::timeout_of(request))).await?;
     }
     // Without users, only the log of changes needs the caller.
