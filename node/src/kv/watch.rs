@@ -89,6 +89,18 @@ pub struct Watcher {
     past: Cursor,
     /// The last event so far of a revision that may have more.
     held: Option<Arc<Event>>,
+    group: Option<WatchGroup>,
+}
+
+/// Watches that one task polls. Only a few of them read old events at a time. If the task stops for a slow client, they
+/// hold a few pieces in memory, and not one each.
+#[derive(Debug, Clone)]
+pub struct WatchGroup(Arc<Semaphore>);
+
+impl Default for WatchGroup {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(READERS)))
+    }
 }
 
 impl Watches {
@@ -109,7 +121,7 @@ impl Watches {
         let (id, next) = (table.last_id, Cursor::at(from).into());
         table.slots.insert(id, Slot { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance(id, next, next.at >= past);
-        Watcher { watches: self.clone(), id, keys, past, held: None }
+        Watcher { watches: self.clone(), id, keys, past, held: None, group: None }
     }
 
     /// The number of watches.
@@ -263,6 +275,12 @@ impl Slot {
 }
 
 impl Watcher {
+    /// The same watch as a member of a group.
+    pub fn in_group(mut self, group: &WatchGroup) -> Self {
+        self.group = Some(group.clone());
+        self
+    }
+
     /// Waits for the next events. Cancel-safe.
     ///
     /// A large revision comes in several parts. If the last event is beyond [`Self::progress`], another event of its
@@ -294,6 +312,10 @@ impl Watcher {
         })
         .await;
         if pieces.is_empty() {
+            let _turn = match &self.group {
+                Some(WatchGroup(turns)) => turns.acquire().await.ok(),
+                None => None,
+            };
             let (watches, keys) = (self.watches.clone(), self.keys.clone());
             // In a task of its own, because a caller that stops polling must not keep its turn.
             let read = AbortOnDropHandle::new(tokio::spawn(async move { watches.read_older(keys, next).await }));
@@ -316,7 +338,8 @@ impl Watcher {
         self.watches.progress(self.id)
     }
 
-    /// Another watch of the same keys, which reads their events again.
+    /// Another watch of the same keys, which reads their events again. It is in no group, so it can run while the
+    /// other watches are not polled.
     pub fn again_from(&self, revision: u64) -> Self {
         self.watches.watch(self.keys.clone(), revision)
     }

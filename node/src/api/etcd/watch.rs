@@ -22,6 +22,7 @@ use super::events::{Batch, LargeRevision, Source};
 use super::range::keys;
 use super::{Call, LONGEST_WAIT, Messages, Reply};
 use crate::kv::keys::Span;
+use crate::kv::watch::WatchGroup;
 use crate::kv::{Freshness, Keys, ReadError, Rejection};
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
@@ -44,6 +45,7 @@ struct Watches {
     requests: stream::Fuse<Messages>,
     open: BTreeMap<i64, Open>,
     batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Delivery)>>>,
+    group: WatchGroup,
     next_id: i64,
     /// A response that is being sent in pieces. All others wait for it.
     large: Option<(WatchResponse, Box<LargeRevision>)>,
@@ -78,6 +80,7 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         requests: requests.fuse(),
         open: BTreeMap::new(),
         batches: SelectAll::new(),
+        group: WatchGroup::default(),
         next_id: 0,
         large: None,
         ready: VecDeque::new(),
@@ -152,7 +155,7 @@ impl Watches {
             .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), LONGEST_WAIT)
             .await
         {
-            Ok(watcher) => watcher,
+            Ok(watcher) => watcher.in_group(&self.group),
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
                 self.send(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
                 self.send(WatchResponse { canceled: true, compact_revision: oldest as i64, ..self.response(id, 0) });
