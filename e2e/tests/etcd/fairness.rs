@@ -16,7 +16,7 @@ use muster_etcd::messages::*;
 use muster_etcd::{Client, Method, Status, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::{next, watch};
 
@@ -32,9 +32,10 @@ async fn metric(cluster: &Cluster, name: &str) -> usize {
 
 /// Reads until `end` has arrived.
 async fn read_until(socket: &mut TcpStream, end: &str) -> String {
+    let deadline = tokio::time::Instant::now() + SOON;
     let mut bytes = Vec::new();
     while !bytes.ends_with(end.as_bytes()) {
-        let length = timeout(SOON, socket.read_buf(&mut bytes)).await.expect("an answer in time").unwrap();
+        let length = timeout_at(deadline, socket.read_buf(&mut bytes)).await.expect("an answer in time").unwrap();
         assert!(length > 0, "closed after {:.500}", String::from_utf8_lossy(&bytes));
     }
     String::from_utf8(bytes).unwrap()
