@@ -304,8 +304,9 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
 async fn an_import_names_the_key_whose_value_is_too_large() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), Plan::new(1).args(&["--max-value-size", "64KiB"]).start());
     let source = connect(etcd.endpoint()).await.unwrap();
-    put(&source, "small", "", 0).await;
-    put(&source, "huge", vec![0; 1_000_000], 0).await;
+    let puts = [("first", 1), ("huge", 100_000)]
+        .map(|(key, size)| PutRequest { key: key.into(), value: vec![0; size].into(), ..Default::default() }.into());
+    source.call::<TxnResponse>(Method::Txn, &TxnRequest { success: puts.into(), ..Default::default() }).await.unwrap();
     let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--replace"];
     let said = muster(&args).await.exits(1).err;
     assert!(said.contains("the key huge") && said.contains("--max-value-size"), "{said}");

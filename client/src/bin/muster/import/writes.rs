@@ -127,10 +127,11 @@ fn exists(key: Bytes) -> Compare {
     Compare { key, target: CompareTarget::VERSION, result: CompareResult::GREATER, version: 0, ..Default::default() }
 }
 
-/// Sends a transaction. If it is too large, it has only one put, and the error names that key.
+/// Sends a transaction. If it is too large, the error names the key with the largest value.
 async fn send(client: &Client, txn: &TxnRequest) -> Result<TxnResponse, muster_etcd::Status> {
-    let put = txn.success.first().and_then(|operation| operation.request_put.as_deref());
-    match (client.call(Method::Txn, txn).await, put) {
+    let puts = txn.success.iter().filter_map(|operation| operation.request_put.as_deref());
+    let largest = puts.max_by_key(|put| put.value.len());
+    match (client.call(Method::Txn, txn).await, largest) {
         (Err(error), Some(PutRequest { key, value, .. })) if error == muster_etcd::Status::TOO_LARGE => {
             let why = format!(
                 "the value of the key {} is too large, with {} bytes; start the nodes with a higher --max-value-size, \
