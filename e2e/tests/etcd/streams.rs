@@ -68,7 +68,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
     );
 }
 
-/// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events.
+/// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events. Use a release build.
 #[tokio::test]
 async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
     let count = std::env::var("MUSTER_ETCD_DELETED_MB").map_or(11, |text| text.parse().unwrap());

@@ -144,6 +144,7 @@ impl LargeRevision {
             read.retain(|event| event.at.revision == self.revision);
             events.extend(self.options.encode(call, &read).map(|(_, event)| event));
         }
+        call.app.gate.allow_read(&call.caller, self.watcher.keys())?;
         let is_first = self.sent == 0;
         self.sent += events.iter().map(Bytes::len).sum::<usize>();
         let is_last = self.sent == self.length;
