@@ -163,9 +163,10 @@ async fn a_slow_reader() {
         }
         let client = servers[0].client().await;
         let (mut other, _) = watch(&client, watching("other")).await;
-        for key in ["slow", "other"] {
-            put(&client, key, vec![0; 1_000_000], 0).await;
-        }
+        put(&client, "slow", vec![0; 1_000_000], 0).await;
+        // No client can see when the server has prepared all of these responses.
+        sleep(Duration::from_secs(3)).await;
+        put(&client, "other", vec![0; 1_000_000], 0).await;
         seen.note("watch of another client", next_event(&mut other).await);
         let mut snapshot = client.ask(Method::Snapshot, &Empty {}).await.unwrap();
         let error = loop {
