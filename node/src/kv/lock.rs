@@ -140,8 +140,7 @@ impl Keyspace {
         until: Instant,
     ) -> Result<Option<Holder>, WriteError> {
         let timeout = request.timeout;
-        let lease = self.grant(None, ttl, Origin::from(&request.author), timeout).await?;
-        let revoke = Cleanup::prepare(self, async move { Some(Operation::Revoke(lease)) });
+        let (lease, revoke) = self.grant_for_call(request, ttl).await?;
         let renew = async {
             loop {
                 sleep(ttl / 3).await;
@@ -165,6 +164,25 @@ impl Keyspace {
             revoke.cancel();
         }
         Ok(locked)
+    }
+
+    /// Grants a lease that the cleanup revokes, even if the call ends before the grant does.
+    async fn grant_for_call(
+        self: &Arc<Self>,
+        request: &LockRequest,
+        ttl: Duration,
+    ) -> Result<(LeaseId, Cleanup), WriteError> {
+        let keyspace = self.clone();
+        let origin = Origin::from(&request.author);
+        let timeout = request.timeout;
+        let (answer, answered) = oneshot::channel();
+        let revoke = Cleanup::prepare(self, async move {
+            let granted = keyspace.grant(None, ttl, origin, timeout).await;
+            let _: Result<_, _> = answer.send(granted.clone());
+            granted.ok().map(Operation::Revoke)
+        });
+        let lease = answered.await.map_err(|_| WriteError::Unknown)??;
+        Ok((lease, revoke))
     }
 
     /// The holder of a lock, if it has one.
@@ -242,7 +260,7 @@ impl<'a> Waiter<'a> {
                 (None, Some(written)) if queue.first().is_none_or(|holder| holder.token > written) => {
                     return Err(self.why_deleted().await);
                 }
-                (None, _) => written = self.own(self.create()).await?,
+                (None, _) => written = self.own(self.create(), None).await?,
                 (Some(0), _) => {
                     let own = &queue[0];
                     if written == Some(own.modified) || self.claim(own).await? {
@@ -250,7 +268,10 @@ impl<'a> Waiter<'a> {
                         return Ok(Some(Holder { lease: self.lease, value, ..own.clone() }));
                     }
                 }
-                (Some(place), None) => written = self.own(self.rewrite(&queue[place - 1..=place])).await?,
+                (Some(place), None) => {
+                    let rewrite = self.rewrite(&queue[place - 1..=place]);
+                    written = self.own(rewrite, Some(queue[place].token)).await?;
+                }
                 (Some(place), Some(_)) => {
                     if !self.changed(&queue[place - 1], revision, until).await? {
                         return Ok(None);
@@ -282,20 +303,25 @@ impl<'a> Waiter<'a> {
     }
 
     /// Writes the key as its owner, and returns the revision. `None`: the queue has changed, and nothing was written.
+    /// `token` is the create revision of the key, if it exists.
     ///
     /// The write is a part of the cleanup. It may commit long after this call has ended, and must be undone then.
-    async fn own(&mut self, txn: Txn) -> Result<Option<u64>, WriteError> {
+    async fn own(&mut self, txn: Txn, token: Option<u64>) -> Result<Option<u64>, WriteError> {
         let keyspace = self.keyspace.clone();
         let key = self.key.clone();
         let author = self.request.author.clone();
-        // A node of release 3.3 reports a lock without a claim, and a client that polls may ask such a node next.
-        let may_delete = self.request.wait.is_none() || keyspace.version() >= ClusterVersion::V3_4;
+        let name = self.request.name.clone();
+        let has_old_nodes = keyspace.version() < ClusterVersion::V3_4;
         let (answer, answered) = oneshot::channel();
         self.cleanup = Some(Cleanup::prepare(self.keyspace, async move {
             let written = put_if(&keyspace, txn, &author, FOR_EVER).await;
             let _: Result<_, _> = answer.send(written.clone());
             let revision = written.ok().flatten()?;
-            may_delete.then(|| Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
+            if has_old_nodes {
+                // A node of release 3.3 reports a lock without a claim. It also keeps the place of Muster's own clients.
+                return name.is_of_etcd.then(|| delete_unless_first(name, key, token.unwrap_or(revision), revision));
+            }
+            Some(Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
         }));
         match timeout(self.request.timeout, answered).await {
             Ok(Ok(written)) => written,
@@ -343,7 +369,7 @@ impl Cleanup {
                 return;
             }
             loop {
-                match writer.write(undo.clone(), Origin::NODE, FOR_EVER).await {
+                match writer.change(undo.clone(), Origin::NODE, Instant::now() + FOR_EVER).await {
                     Ok(_) | Err(WriteError::ConditionFailed { .. } | WriteError::Rejected(_)) => return,
                     Err(_) => sleep(RETRY).await,
                 }
@@ -361,6 +387,16 @@ impl Cleanup {
 async fn put_if(keyspace: &Keyspace, txn: Txn, author: &Author, timeout: Duration) -> Result<Option<u64>, WriteError> {
     let result = keyspace.txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
+}
+
+/// Deletes a key that has these create and modify revisions, unless it is the oldest one of its lock.
+fn delete_unless_first(name: LockName, key: Bytes, created: u64, modified: u64) -> Operation {
+    let key = Keys::One(key);
+    let is_unchanged = Compare { keys: key.clone(), relation: Relation::Equal, field: Field::Modify(modified) };
+    let delete = Txn { compares: vec![is_unchanged], then: vec![Step::Delete(key)], otherwise: Vec::new() };
+    let all = Keys::Prefix(name.prefix);
+    let is_first = Compare { keys: all, relation: Relation::Greater, field: Field::Create(created - 1) };
+    Operation::Txn(Arc::new(Txn { compares: vec![is_first], then: Vec::new(), otherwise: vec![Step::Txn(delete)] }))
 }
 
 /// The condition that a key has this create revision; 0: that it is absent.

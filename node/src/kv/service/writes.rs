@@ -136,7 +136,7 @@ impl Keyspace {
     }
 
     /// Has a user's write applied. Outcomes that changed nothing become errors.
-    pub(super) async fn change(
+    pub(in crate::kv) async fn change(
         &self,
         operation: Operation,
         origin: Origin,
