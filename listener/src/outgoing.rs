@@ -153,7 +153,7 @@ impl Outgoing {
         .await
     }
 
-    /// Returns when a stream must end whose client has read nothing since this call.
+    /// Waits for as long as a client may leave a stream unread.
     pub async fn stalled(&self) {
         let end = Instant::now() + STALL;
         loop {

@@ -32,8 +32,6 @@ use crate::ring::Ring;
 use crate::storage::state::Reader;
 use crate::storage::{DiskSpace, Storage, StorageStatus};
 
-/// How long an answer waits until this node has applied a new setting. That takes one or two heartbeats.
-const APPLY: Duration = Duration::from_secs(1);
 /// How often this node checks whether it knows the new leader.
 const LOOK: Duration = Duration::from_millis(10);
 
@@ -317,10 +315,6 @@ impl Admin {
             }
         };
         self.keyspace.configure(name, &value, author, timeout).await?;
-        // A follower applies the setting a little later than the leader, and its answer has to include it.
-        let mut stored = self.storage.state().configuration();
-        let applied = stored.wait_for(|stored| stored.get(name) == Some(&value));
-        let _: Result<_, _> = tokio::time::timeout(timeout.min(APPLY), applied).await;
         Ok(self.config())
     }
 

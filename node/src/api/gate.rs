@@ -253,7 +253,7 @@ impl Gate {
     }
 
     /// Allows a write to be proposed, or a transaction to read.
-    pub(super) async fn allow_write(
+    pub(super) async fn allow_operation(
         &self,
         caller: &Caller,
         operation: &Operation,
