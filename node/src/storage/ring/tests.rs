@@ -128,7 +128,7 @@ async fn merged_records_survive_a_restart() {
         store.remove(range, range_digest(&records), records).unwrap();
     }
     let kept = (digests(&store), store.records());
-    store.shared.waiting.lock().digests.fill(None);
+    store.shared.waiting.lock().digests.fill(Default::default());
     assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
     assert_eq!(store.records(), Some(51));
     assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "one has changed meanwhile");
