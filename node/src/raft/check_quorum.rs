@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long answers to pings alone keep a leader. After that, the voters' disks are not slow: they hang.
 const MAX_PINGS_ONLY: Duration = Duration::from_secs(3);
 
-/// Runs until the engine stops.
+/// Runs until it is dropped.
 pub(super) async fn run(transfer: Transfer, calls: Calls) {
     let view = &transfer.view;
     let mut leadership = view.leadership();
@@ -34,7 +34,7 @@ pub(super) async fn run(transfer: Transfer, calls: Calls) {
         let term = view.term();
         tokio::select! {
             () = majority_lost(view, &calls) => {}
-            _ = leadership.changed() => continue,
+            Ok(()) = leadership.changed() => continue,
         }
         if transfer.step_down(None, term, "no majority of the voters answers").await.is_err() {
             return;
