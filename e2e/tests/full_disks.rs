@@ -105,12 +105,16 @@ async fn a_leader_with_a_full_disk_transfers_the_leadership() {
     let refused = cluster.http.post(cluster.nodes[led].url("/cluster/leader/transfer"), &json!({ "to": id }));
     let refused = refused.expect(409).await.text();
     assert!(refused.contains("has a full disk"), "{refused}");
-    // With no free space at all, the node applies no new entries but still serves its data.
+    // With no free space at all, the node applies no new entries but still serves its data. It could not read a write that
+    // it acknowledged, so it refuses writes.
     disks[full].fill(0);
+    eventually("the node refuses writes", SOON, async || (put(&cluster, full, "probe").await == 507).then_some(()))
+        .await;
     for round in 0..10 {
         for node in 0..3 {
             let status = put(&cluster, node, &format!("at-the-brim/{round}/{node}")).await;
-            assert_eq!(status, 201, "through node {node} while node {full} has no free space");
+            let expected = if node == full { 507 } else { 201 };
+            assert_eq!(status, expected, "through node {node} while node {full} has no free space");
         }
         assert_eq!(read(&cluster, full, "before", "local").await, "new");
     }
@@ -187,13 +191,14 @@ async fn a_majority_of_full_disks_refuses_writes_at_once() {
         // Free space on one of the two disks must be enough, without any intervention.
         disks[full[round % 2]].empty();
         let since = Instant::now();
-        for node in 0..3 {
-            eventually("writes go through every node again", SOON, async || {
+        let still_full = full[1 - round % 2];
+        for node in (0..3).filter(|node| left > 0 || *node != still_full) {
+            eventually("writes go through every node that can apply them", SOON, async || {
                 matches!(put(&cluster, node, &format!("resumed/{round}/{node}")).await, 200 | 201).then_some(())
             })
             .await;
         }
-        figure(&format!("writes through every node after one has free space again ({case})"), &millis(since.elapsed()));
+        figure(&format!("writes after one disk has free space again ({case})"), &millis(since.elapsed()));
         load.more_acks(50, SOON).await;
         full.iter().for_each(|node| disks[*node].empty());
         for node in 0..3 {
@@ -308,7 +313,8 @@ async fn a_follower_with_a_full_log_follows_the_next_leader() {
     .await;
     becomes_leader(&cluster, third).await;
     assert_eq!(cluster.leader().await, third, "all three nodes agree");
-    assert_eq!(put(&cluster, full, "after").await, 201);
+    assert_eq!(put(&cluster, third, "after").await, 201);
+    assert_eq!(put(&cluster, full, "refused").await, 507, "it could not read this write");
     assert!(cluster.nodes[full].stop().await.success());
 
     disks[full].empty();
