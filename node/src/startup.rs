@@ -198,11 +198,13 @@ fn warn_about_etcd_variables() {
 
 /// Refuses to start an empty store in place of etcd's, whose clients would conclude that all their keys were deleted.
 fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
-    if !restore::is_etcd_data_dir(dir) {
+    // The operator may have named the folder `member` inside etcd's data dir.
+    let etcd_dir = dir.parent().filter(|_| dir.ends_with("member") && dir.join("wal").is_dir()).unwrap_or(dir);
+    if !restore::is_etcd_data_dir(etcd_dir) {
         return Ok(());
     }
     if !Identity::exists(dir) {
-        return Err(StartError::EtcdData(dir.to_owned()));
+        return Err(StartError::EtcdData(etcd_dir.to_owned()));
     }
     // Releases before 3.4 started here, and the node must keep serving the data that it got since.
     warn!("{} also holds data of etcd, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
