@@ -311,6 +311,10 @@ impl ClusterView {
 
     /// How many more voters may fail before writes stop, by what this node sees.
     pub fn failures_tolerated(&self) -> usize {
+        // Gossip takes some seconds longer to notice that.
+        if *self.activity.borrow() == Activity::NoMajority {
+            return 0;
+        }
         let barred = self.barred();
         let tolerated = |voters: &BTreeSet<Uuid>| {
             let live = voters.iter().filter(|id| self.seen_alive(**id) && !barred.contains(id)).count();
