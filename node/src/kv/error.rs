@@ -22,7 +22,7 @@ pub enum WriteError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The idempotency key belongs to another request; nothing was applied.
-    #[error("this Idempotency-Key, or this number of the session, was used for another request; use a new one")]
+    #[error("this Idempotency-Key, or this number of the session, belongs to another request or to a settled one")]
     IdempotencyMismatch,
     /// No leader was reached in time. Nothing was applied; try again.
     #[error("{0}; nothing was written")]
