@@ -260,6 +260,8 @@ fn a_port_in_use_and_a_bad_flag_end_it_with_a_line_that_helps() {
     };
     // `--http 127.0.0.1:0` stands first and a flag stands once, so the arguments behind it are taken over.
     let plain = command(&data);
+    // Otherwise the node would also warn about the folder.
+    std::fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let output = Command::new(plain.get_program())
         .args(plain.get_args().skip(2))
         .args(["--http", &node.address.to_string()])

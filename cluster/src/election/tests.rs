@@ -221,13 +221,15 @@ fn campaigns_get_more_time_until_a_leader_is_confirmed() {
         }
     };
     let usual = Config::standard(1).campaign();
-    for times in [1, 2, 4, 4] {
+    for times in [1, 2, 4, 8, 16, 16] {
         assert_eq!(campaign(&mut election), usual * times);
     }
     let now = tick(&mut election);
     hear(&mut election, now, 1, victory(9, 1));
-    assert_eq!(campaign(&mut election), usual * 4, "the leader was only announced");
+    assert_eq!(campaign(&mut election), usual * 16, "the leader was only announced");
     let now = tick(&mut election);
     election.handle(now, Input::LeaderHeard { leader: id(1), term: 10 });
     assert_eq!(campaign(&mut election), usual);
+    election.handle(now, Input::SyncTime(usual));
+    assert_eq!(campaign(&mut election), usual * 8, "the disk is slow");
 }

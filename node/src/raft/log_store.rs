@@ -432,6 +432,7 @@ mod tests {
         assert_eq!(storage.state().persisted_position(), None);
         store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap();
         assert_eq!(storage.state().persisted_position(), Some(Position { term: 1, index: 0 }));
+        answer(|done| storage.log().barrier(done)).await.unwrap();
         assert_eq!(indices(&store.try_get_log_entries(..).await.unwrap()), [1]);
     }
 
