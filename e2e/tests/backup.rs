@@ -167,6 +167,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
     let new = cluster.nodes[0].dir().display().to_string();
     for args in [
         &["--data-dir", &old, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"][..],
+        &["--data-dir", &format!("{old}/member"), "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"],
         &["restore", &old, "--data-dir", &new],
         &["restore", &format!("{old}/member/snap/db"), "--data-dir", &new],
     ] {
