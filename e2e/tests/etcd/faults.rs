@@ -25,7 +25,7 @@ struct Server<'a> {
     url: String,
 }
 
-/// What the clients of a scene have observed, in order.
+/// The observations of a scene's clients, in order.
 #[derive(Default)]
 struct Observations(Vec<String>);
 
@@ -229,7 +229,7 @@ impl Observations {
     }
 }
 
-/// What a client gets next from a watch, or why a call has failed.
+/// The next message of a watch, or why a call has failed.
 #[derive(Debug, PartialEq)]
 enum Outcome {
     Put { version: i64 },

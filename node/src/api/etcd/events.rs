@@ -52,7 +52,7 @@ pub(super) struct LargeRevision {
     _hold: Hold,
 }
 
-/// What the client has asked for.
+/// The client's options for a watch.
 #[derive(Clone, Copy)]
 struct Options {
     puts: bool,
