@@ -1,6 +1,9 @@
 //! A voter's lease on its leader: while the voter hears the leader, it neither campaigns nor votes for another node
 //! (Ongaro's dissertation, section 4.2.3). The lease only keeps a working leader in place. No read relies on it.
 //!
+//! A voter that has just granted its vote gives that candidate time in the same way. Otherwise it would depose the winner
+//! before the first heartbeat arrives.
+//!
 //! # Workaround for openraft 0.10.0-alpha.37
 //!
 //! openraft has such a lease, but gives a vote request up before one lease has passed. A voter syncs twice before it
@@ -14,7 +17,7 @@ use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
 use super::tally::Round;
-use super::types::TypeConfig;
+use super::types::{NodeId, TypeConfig};
 use super::view::ClusterView;
 
 /// Answers a candidate.
@@ -23,21 +26,26 @@ pub(super) async fn handle_vote(
     round: Round,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    let vote = request.vote;
     // The lease does not hold against a successor that the leader has named.
     if !request.leadership_transfer
-        && let Lease::Holds { refusal } = end_if_over(view).await?
+        && let Lease::Holds { refusal } = end_if_over(view, round, vote.leader_id.voted_for).await?
     {
         return Ok(refusal);
     }
-    match round {
-        Round::PreVote => view.raft.pre_vote(request).await,
-        Round::Vote => view.raft.vote(request).await,
+    if round == Round::PreVote {
+        return view.raft.pre_vote(request).await;
     }
+    // The candidate's time begins before the vote is synced, and again afterwards.
+    view.contact.note_candidate(vote);
+    let answer = view.raft.vote(request).await;
+    view.contact.note_candidate(vote);
+    answer
 }
 
 /// Begins a pre-vote, unless the lease holds.
 pub(super) async fn campaign(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
-    match end_if_over(view).await? {
+    match end_if_over(view, Round::PreVote, NodeId(view.me())).await? {
         Lease::Holds { .. } => Ok(()),
         Lease::Over => view.raft.trigger().elect(true).await,
     }
@@ -48,15 +56,22 @@ enum Lease {
     Over,
 }
 
-/// Ends the engine's lease if the leader is silent, dead, or handing over.
-async fn end_if_over(view: &ClusterView) -> Result<Lease, Fatal<TypeConfig>> {
+/// Whether the lease holds against a candidate. Ends the engine's lease if the leader is silent, dead, or handing over.
+async fn end_if_over(view: &ClusterView, round: Round, candidate: NodeId) -> Result<Lease, Fatal<TypeConfig>> {
     let state = view
         .raft
         .with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified(), state.log_ids.last().copied()));
     let (vote, received, last_entry) = state.await?;
     let leader = vote.leader_id.voted_for;
-    if !vote.committed || leader.0 == view.me() {
+    let holds = Lease::Holds { refusal: VoteResponse::new(vote, last_entry, false) };
+    if leader.0 == view.me() {
         return Ok(Lease::Over);
+    }
+    if !vote.committed {
+        // After its pre-vote, a rival has raised its term, and would depose the winner anyway.
+        let is_rival = round == Round::PreVote && candidate != leader;
+        let is_recent = view.contact.candidate_age(vote).is_some_and(|age| view.is_within(age, view.patience));
+        return Ok(if is_rival && is_recent { holds } else { Lease::Over });
     }
     if let Some(since_answer) = view.contact.age()
         && !view.contact.has_given_up(vote.leader_id.term)
@@ -64,7 +79,7 @@ async fn end_if_over(view: &ClusterView) -> Result<Lease, Fatal<TypeConfig>> {
         // On a slow disk, a heartbeat is answered long after it was received. Both moments renew the lease.
         let silence = received.map_or(since_answer, |received| received.elapsed().min(since_answer));
         if view.is_within(silence, view.election_timeout) {
-            return Ok(Lease::Holds { refusal: VoteResponse::new(vote, last_entry, false) });
+            return Ok(holds);
         }
     }
     // The engine drops its lease when the leader asks for a transfer. This request names the leader as its own

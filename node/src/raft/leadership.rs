@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::types::{Raft, TypeConfig};
+use super::types::{Raft, TypeConfig, Vote};
 
 /// The leader that the engine knows. It may be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +60,8 @@ pub(crate) struct Contact {
     resumed: AtomicU64,
     /// The last term whose leader has died or has named a successor.
     given_up: AtomicU64,
+    /// The highest vote that a candidate has asked for, and when this node last dealt with that request.
+    candidate: Mutex<Option<(Vote, Instant)>>,
     /// Peers whose connections broke, until [`Contact::broken`] returns them.
     broken: Mutex<BTreeSet<Uuid>>,
     breaks: Notify,
@@ -72,6 +74,7 @@ impl Contact {
             heard: AtomicU64::new(0),
             resumed: AtomicU64::new(0),
             given_up: AtomicU64::new(0),
+            candidate: Mutex::default(),
             broken: Mutex::default(),
             breaks: Notify::new(),
         }
@@ -102,6 +105,20 @@ impl Contact {
     /// Whether this node has given up the leader of `term`.
     pub(crate) fn has_given_up(&self, term: u64) -> bool {
         self.given_up.load(Ordering::Relaxed) == term
+    }
+
+    /// Notes a request for this vote. In each term, the first candidate counts.
+    pub(crate) fn note_candidate(&self, vote: Vote) {
+        let mut candidate = self.candidate.lock();
+        if candidate.is_none_or(|(known, _)| vote >= known) {
+            *candidate = Some((vote, Instant::now()));
+        }
+    }
+
+    /// How long ago a candidate asked for this vote, if it was the last one to ask.
+    pub(crate) fn candidate_age(&self, vote: Vote) -> Option<Duration> {
+        let (known, at) = (*self.candidate.lock())?;
+        (known == vote).then(|| at.elapsed())
     }
 
     /// Notes that a connection from `peer` broke.
