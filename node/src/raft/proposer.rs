@@ -1,7 +1,7 @@
 //! Has writes applied, many of them in one log entry.
 //!
 //! Writes that arrive while a batch is under way go into the next one: one entry, one sync, one message to each
-//! follower. A single writer waits for no batch and no other task: while no write is queued, the caller proposes its
+//! follower. A single writer at the leader waits for no other task: while no write is queued, the caller proposes its
 //! own. On a follower, the same batch is forwarded to the leader.
 //!
 //! A write has an outcome only after this node has applied it. So every local read sees the writes that this node has
@@ -103,8 +103,10 @@ impl Proposer {
     }
 
     async fn try_until(&self, writes: Vec<Write>, forwarded: bool, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
-        if let Some(permit) = self.permit(&writes) {
-            let leader = self.context.view.leadership.borrow().leader;
+        let leader = self.context.view.leadership.borrow().leader;
+        // A follower uses the queue. Its task runs beside the engine, which saves two changes of thread.
+        let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
+        if !is_forwarding && let Some(permit) = self.permit(&writes) {
             if forwarded && leader != Some(self.context.view.me()) {
                 return Err(Refusal::NotLeader(leader));
             }
