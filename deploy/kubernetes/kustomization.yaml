@@ -8,4 +8,4 @@ resources:
   - network-policy.yaml
 images:
   - name: muster/node
-    newTag: 3.3.3
+    newTag: 3.4.0

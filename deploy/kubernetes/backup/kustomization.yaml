@@ -5,4 +5,4 @@ resources:
   - cronjob.yaml
 images:
   - name: muster/node
-    newTag: 3.3.3
+    newTag: 3.4.0
