@@ -10,7 +10,7 @@ WORKDIR /src
 COPY . .
 # The images are empty, so the C library has to be linked into the binaries.
 RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --bins \
-        --target x86_64-unknown-linux-gnu -p muster-node -p muster-registry -p muster-client \
+        --target x86_64-unknown-linux-gnu -p muster-node -p muster-registry -p muster-cli \
     && docker/stage target/x86_64-unknown-linux-gnu/release /out
 
 # --- images ---

@@ -1,10 +1,7 @@
 //! The library's behaviour when nodes hang, close connections, or refuse requests.
 //!
 //! The nodes are stand-ins, because a real cluster does not show these failures on demand.
-#![cfg(feature = "http")]
 #![allow(clippy::unwrap_used, reason = "a test may unwrap: its panic is its verdict")]
-
-mod stand_in;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +10,7 @@ use muster_client::api::session::WriteId;
 use muster_client::api::{ErrorCode, Outcome};
 use muster_client::http::{Builder, Retry};
 use muster_client::{Client, Error};
-use stand_in::{Action, StandIn, answer, error, id, nobody, put, ring, value};
+use muster_test_support::stand_in::{self, Action, StandIn, answer, error, id, nobody, put, ring, value};
 
 /// A client with short time-outs that uses only the given nodes.
 fn builder() -> Builder {

@@ -20,7 +20,8 @@ use std::time::Duration;
 use muster_cluster::runtime::{Cluster, Options, StampFile};
 use muster_cluster::swim::{Config, Event, Member};
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{broadcast::error::RecvError, mpsc};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 struct Flags {

@@ -46,7 +46,7 @@ mod system {
 
 #[cfg(simulated)]
 mod simulated {
-    pub use muster_world::{disk, net, now, uuid, wall_clock};
+    pub use muster_sim_runtime::{disk, net, now, uuid, wall_clock};
     use tokio::task::JoinHandle;
 
     /// A hasher with a fixed key, so that runs are reproducible.
@@ -54,7 +54,7 @@ mod simulated {
 
     /// A random number of the current machine.
     pub fn random() -> u64 {
-        muster_world::random()
+        muster_sim_runtime::random()
     }
 
     /// Runs a function as a task. A thread would make runs differ.

@@ -1,4 +1,4 @@
-// Written by `whole/cargo run -- --record`.
+// Written by `testing/sim/cargo run -- --record`.
 const recordings = {
 election: {
   names: ["n1","n2","n3"], flight: 10, length: 615, cut: [],

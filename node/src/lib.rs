@@ -1,33 +1,27 @@
-//! The Muster server.
+//! The Muster server. Each module imports only from the modules below it in this list:
 //!
-//! - [`startup`]: creates the parts, connects them, and stops them in order. Start reading here.
-//! - [`flags`]: the flags.
-//! - `api`: the client port, and the service behind `/cluster`.
-//! - [`kv`]: the log keyspace: its operations, and the service that runs them.
-//! - [`members`]: identity, discovery, gossip, and how this node joins a cluster.
-//! - [`peers`]: connections between nodes, for every protocol between them.
+//! - [`startup`]: creates the parts, joins a cluster, restores and recovers. Start reading here.
+//! - `api`: the client port: HTTP, etcd's API, authentication and admission.
+//! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
-//! - `ring`: the ring keyspace: its coordinator, its replicas, and how data moves.
-//! - [`storage`]: the data on disk: log, state, snapshots.
-//! - [`parts`]: a node without its client port.
-//! - [`recovery`]: continues from one disk after the majority of the disks was lost.
-//! - [`backup`]: writes and restores backups, and reads the snapshot files of etcd.
+//! - [`members`]: identity, registries and gossip.
+//! - [`peers`]: connections between nodes, for every protocol between them.
+//! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
+//! - [`flags`]: the flags.
+//! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - `metrics`: the text format of `/metrics`.
+//! - `uptime`: a clock that also runs while the machine is suspended.
 
 mod api;
-pub mod backup;
 pub mod flags;
 #[cfg(test)]
 mod fuzz;
-pub mod kv;
 pub mod members;
 mod metrics;
-pub mod parts;
+pub mod model;
 pub mod peers;
 pub mod raft;
-pub mod recovery;
-pub(crate) mod ring;
-mod route;
+pub mod service;
 pub mod startup;
 pub mod storage;
 mod uptime;

@@ -18,10 +18,10 @@ fn main() -> ExitCode {
     let flags = muster_node::flags::parse();
     small_pages();
     muster_listener::make_new_files_private();
-    muster_client::logging::start(log::LevelFilter::Info);
+    muster_common::logging::start(log::LevelFilter::Info);
     match &flags.command {
-        Some(Command::Recover(how)) => exit(muster_node::recovery::run(&flags.data_dir, how).map(print)),
-        Some(Command::Restore { file }) => exit(muster_node::backup::restore::run(file, &flags).map(print)),
+        Some(Command::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
+        Some(Command::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
         None => exit(muster_node::startup::run(flags)),
     }
 }

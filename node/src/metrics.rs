@@ -4,7 +4,8 @@
 //! from fixed sets or are ids of members, so the number of series is bounded.
 
 use std::fmt::{Display, Write};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Upper bounds in microseconds, from a local read in memory to the longest wait of a write.

@@ -6,8 +6,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
-use muster_client::api::cluster::{Config, Leader, Members, Role, State, Status};
-use muster_client::api::health::Health;
+use muster_api::cluster::{Config, Leader, Members, Role, State, Status};
+use muster_api::health::Health;
 use support::{Node, command, wait};
 
 #[test]

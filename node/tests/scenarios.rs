@@ -107,11 +107,7 @@ fn play(name: &str) {
         given += &format!("{line}\n");
         given.extend(line.strip_prefix("> ").map(|command| run.command(command)));
     }
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&path, given).unwrap();
-    } else {
-        assert!(given == written, "{path} differs; run with UPDATE=1 and review the diff:\n{given}");
-    }
+    muster_test_support::transcript::assert_matches(path, &given);
 }
 
 #[test]

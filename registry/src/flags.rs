@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use muster_client::api::quantity::Span;
+use muster_api::quantity::Span;
 use muster_listener::TlsFlags;
 
 /// The service through which the nodes of a Muster cluster find each other.
@@ -67,11 +67,12 @@ fn lease(text: &str) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory;
 
+    use super::*;
+
     fn parse(args: &[&str]) -> Result<Flags, clap::Error> {
-        muster_client::flags::try_parse(std::iter::once("muster-registry").chain(args.iter().copied()).map(Into::into))
+        muster_common::flags::try_parse(std::iter::once("muster-registry").chain(args.iter().copied()).map(Into::into))
     }
 
     #[test]

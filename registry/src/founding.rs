@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_client::api::registry::{Founding, Standing};
+use muster_api::registry::{Founding, Standing};
 use uuid::Uuid;
 
 /// The nodes and clusters that are known under one cluster name.

@@ -4,13 +4,10 @@
 //! MUSTER_FUZZ=10000000 cargo test --release -p muster-registry --lib fuzz -- --nocapture
 //! ```
 
-#[allow(dead_code, reason = "only the cluster's fuzz targets keep inputs in files")]
-#[path = "../../cluster/tests/fuzzing/runner.rs"]
-mod runner;
-
 use std::net::Ipv4Addr;
 
-use muster_client::api::registry::{Founding, Registration};
+use muster_api::registry::{Founding, Registration};
+use muster_test_support::fuzz;
 use uuid::Uuid;
 
 use crate::member::Member;
@@ -18,7 +15,7 @@ use crate::store;
 
 type Samples = fn() -> Vec<Vec<u8>>;
 
-const TARGETS: &[(runner::Target, Samples)] = &[
+const TARGETS: &[(fuzz::Target, Samples)] = &[
     (("nodes", store::take_any_nodes), store::some_nodes),
     (("foundings", store::take_any_foundings), store::some_foundings),
     (("registration", registration), registrations),
@@ -50,6 +47,6 @@ fn every_decoder_takes_anything() {
     for (target, samples) in TARGETS {
         let samples = samples();
         samples.iter().for_each(|sample| target.1(sample));
-        runner::run_all(&[*target], |_| samples.clone(), |_| 3_000);
+        fuzz::run_all(&[*target], |_| samples.clone(), |_| 3_000);
     }
 }

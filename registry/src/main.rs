@@ -11,9 +11,9 @@ use muster_registry::startup;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let flags: Flags = muster_client::flags::parse();
+    let flags: Flags = muster_common::flags::parse();
     muster_listener::make_new_files_private();
-    muster_client::logging::start(log::LevelFilter::Info);
+    muster_common::logging::start(log::LevelFilter::Info);
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

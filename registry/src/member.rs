@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use muster_client::api::registry::{NameError, Registration, Seed, check_name};
+use muster_api::registry::{NameError, Registration, Seed, check_name};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

@@ -7,7 +7,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_client::api::registry::{Cluster, Clusters, Founding, Node, Nodes, Registered, Seed};
+use muster_api::registry::{Cluster, Clusters, Founding, Node, Nodes, Registered, Seed};
 use rand::{Rng, RngExt};
 use uuid::Uuid;
 
@@ -323,9 +323,10 @@ fn millis(span: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng;
     use rand::rngs::StdRng;
+
+    use super::*;
 
     const LEASE: Duration = Duration::from_secs(5);
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_client::api::registry::{Clusters, Founding, Nodes, Registered, Registration, Seeds, Standing};
+use muster_api::registry::{Clusters, Founding, Nodes, Registered, Registration, Seeds, Standing};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use uuid::Uuid;
@@ -356,9 +356,10 @@ fn describe(member: &Member) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use tempfile::TempDir;
+
     use super::*;
     use crate::registrations::QUIET;
-    use tempfile::TempDir;
 
     const LEASE: Duration = Duration::from_secs(60);
 

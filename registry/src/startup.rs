@@ -8,16 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::dev::Server;
-use actix_web::web::{self, ServiceConfig};
-use muster_client::api::quantity::Span;
-use muster_client::tls::{self, FileError, Renewing};
+use actix_web::web::{
+    ServiceConfig, {self},
+};
+use muster_api::quantity::Span;
+use muster_common::tls::{
+    FileError, Renewing, {self},
+};
 use muster_listener::{Limits, Outgoing, Site};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
 use crate::http;
 use crate::registry::Registry;
-use crate::store::{self, StoreError};
+use crate::store::{
+    StoreError, {self},
+};
 
 const LIMITS: Limits = Limits {
     // A renewal costs microseconds, and the second answers while the first waits for the sync of a founding.

@@ -9,10 +9,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{
+    ErrorKind, Write, {self},
+};
 use std::path::{Path, PathBuf};
 
-use muster_client::api::registry::Founding;
+use muster_api::registry::Founding;
 use muster_listener::IoCause;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -321,8 +323,9 @@ pub(crate) fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tempfile::TempDir;
+
+    use super::*;
 
     fn id(n: u128) -> Uuid {
         Uuid::from_u128(n)

@@ -86,7 +86,7 @@ impl Running {
     fn nodes(&self) -> Vec<String> {
         let (status, body) = self.call("GET", "/nodes", "");
         assert_eq!(status, 200);
-        let nodes: muster_client::api::registry::Nodes = serde_json::from_str(&body).unwrap();
+        let nodes: muster_api::registry::Nodes = serde_json::from_str(&body).unwrap();
         nodes.nodes.into_iter().map(|node| node.id.to_string()).collect()
     }
 }

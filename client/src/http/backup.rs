@@ -1,10 +1,13 @@
 //! Backups of the log keyspace.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{
+    Write, {self},
+};
 use std::path::Path;
 use std::time::Duration;
 
+use muster_common::checksum;
 use tokio::time::timeout;
 
 use super::client::Client;
@@ -12,7 +15,6 @@ use super::error::Error;
 use super::routes::Aim;
 use super::transport::Request;
 use crate::api::header;
-use crate::checksum;
 
 /// A node may be silent for a minute in the middle of a backup.
 const SILENCE: Duration = Duration::from_secs(60);

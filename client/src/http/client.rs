@@ -13,7 +13,9 @@ use super::error::{Error, Tried};
 use super::hedge::Budget;
 use super::moment::Moment;
 use super::owners::Owners;
-use super::retry::{self, Next};
+use super::retry::{
+    Next, {self},
+};
 use super::routes::{Aim, Endpoint, Routes};
 use super::seen::Seen;
 use super::session::Numbering;
@@ -332,8 +334,9 @@ impl Attempts {
 
 #[cfg(test)]
 mod tests {
+    use muster_test_support::stand_in::{Action, StandIn};
+
     use super::*;
-    use crate::http::stand_in::{Action, StandIn};
 
     /// The outcome of a call to a cluster that recognises no retry, and how often it was sent.
     async fn asked(behaviour: &Action, call: impl AsyncFn(&Client) -> Error) -> (Outcome, usize) {
@@ -346,7 +349,7 @@ mod tests {
         (outcome, nodes.iter().map(|node| node.kv().len()).sum())
     }
 
-    fn behaving(action: &Action) -> impl Fn(&crate::http::stand_in::Request) -> Action + Send + Sync + 'static {
+    fn behaving(action: &Action) -> impl Fn(&muster_test_support::stand_in::Request) -> Action + Send + Sync + 'static {
         let action = action.clone();
         move |_| action.clone()
     }

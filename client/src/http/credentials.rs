@@ -6,6 +6,9 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use muster_common::tls::{
+    FileError, Renewing, {self},
+};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -15,7 +18,6 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::error::Error;
-use crate::tls::{self, FileError, Renewing};
 
 /// The credentials of a client. By default it has none, and trusts the authorities of the system.
 ///
@@ -58,7 +60,7 @@ impl Credentials {
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let Some((cert, key)) = self.identity.clone() else { return Ok(builder.with_no_client_auth()) };
         let identity = Renewing::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?;
-        Ok(builder.with_client_cert_resolver(Arc::new(identity)))
+        Ok(builder.with_client_cert_resolver(Arc::new(Identity(identity))))
     }
 
     /// The scheme of addresses without one. It is that of the `first` address if that has one.
@@ -95,9 +97,13 @@ impl fmt::Debug for Login {
     }
 }
 
-impl ResolvesClientCert for Renewing<CertifiedKey> {
+/// The client's certificate and key.
+#[derive(Debug)]
+struct Identity(Renewing<CertifiedKey>);
+
+impl ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+        Some(self.0.current())
     }
 
     fn has_certs(&self) -> bool {

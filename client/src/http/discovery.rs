@@ -182,9 +182,10 @@ fn unspecified(address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use muster_test_support::stand_in::{Action, StandIn, answer, nobody};
+
     use super::*;
     use crate::api::registry::Nodes;
-    use crate::http::stand_in::{Action, StandIn, answer, nobody};
 
     #[test]
     fn an_unspecified_host_is_replaced_by_the_observed_one() {

@@ -6,7 +6,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::retry::{self, Next};
+use super::retry::{
+    Next, {self},
+};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 

@@ -82,9 +82,6 @@ mod ring;
 mod routes;
 mod seen;
 mod session;
-#[cfg(test)]
-#[path = "../../tests/stand_in/mod.rs"]
-mod stand_in;
 mod target;
 mod transport;
 mod users;

@@ -10,7 +10,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use muster_ring::{HashRange, layout};
+use muster_ring_core::{HashRange, layout};
 
 use super::client::Client;
 use super::discovery::{Discovery, LOOK, REFRESH, REFRESH_IN_NEED};
@@ -77,10 +77,10 @@ impl Client {
 mod tests {
     use std::time::Duration;
 
+    use muster_test_support::stand_in::{Action, StandIn, error, ring};
     use uuid::Uuid;
 
     use super::*;
-    use crate::http::stand_in::{Action, StandIn, error, ring};
 
     /// A node that serves keys, but never sends a table.
     async fn node() -> StandIn {

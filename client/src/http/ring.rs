@@ -349,8 +349,9 @@ impl IntoFuture for RingWrite {
 
 #[cfg(test)]
 mod tests {
+    use muster_test_support::stand_in::{StandIn, error, ring};
+
     use super::*;
-    use crate::http::stand_in::{StandIn, error, ring};
 
     async fn client(node: &StandIn) -> RingClient {
         Client::builder().discovery(false).endpoint(&node.address).build().unwrap().ring()

@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use muster_common::tls::{
+    FileError, Renewing, {self},
+};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -16,7 +19,6 @@ use super::outgoing::Departure;
 use super::routes::Endpoint;
 use super::target::add_query;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
-use crate::tls::{self, FileError, Renewing};
 
 /// The longest `timeout` that a node accepts.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);

@@ -23,7 +23,9 @@ use super::transport::{Answer, Request};
 use crate::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
-use crate::api::txn::{self, TxnAnswer};
+use crate::api::txn::{
+    TxnAnswer, {self},
+};
 use crate::api::{Key, Outcome, header, session};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);

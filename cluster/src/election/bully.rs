@@ -2,14 +2,11 @@
 
 use uuid::Uuid;
 
+use super::core::{Election, Next, Phase};
+use super::io::{Activity, Output};
+use super::message::{Message, Stance};
+use super::rank::Rank;
 use crate::time::Mono;
-
-use super::{
-    core::{Election, Next, Phase},
-    io::{Activity, Output},
-    message::{Message, Stance},
-    rank::Rank,
-};
 
 impl Election {
     pub(super) fn handle_message(&mut self, now: Mono, from: Uuid, message: Message) {

@@ -11,23 +11,19 @@
 //!
 //! `bully.rs` handles the messages between cores and decides whether to campaign. `waits.rs` computes the waits.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
+use super::config::{Config, ConfigError};
+use super::electorate::Electorate;
+use super::io::{Activity, Input, Output};
+use super::message::{Message, Stance};
+use super::rank::Rank;
 use crate::time::Mono;
-
-use super::{
-    config::{Config, ConfigError},
-    electorate::Electorate,
-    io::{Activity, Input, Output},
-    message::{Message, Stance},
-    rank::Rank,
-};
 
 /// The maximum number of outputs that wait for [`Election::poll`], besides one message to each peer. If the queue is
 /// full, the oldest message is dropped. That happens only if the caller stops polling.

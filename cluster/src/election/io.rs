@@ -1,10 +1,12 @@
 //! The inputs and outputs of an election core.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{message::Message, rank::Freshness};
+use super::message::Message;
+use super::rank::Freshness;
 
 /// An event that the caller reports.
 #[derive(Clone, Debug, PartialEq, Eq)]

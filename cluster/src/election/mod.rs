@@ -36,8 +36,9 @@ mod rank;
 mod tests;
 mod waits;
 
-pub use config::{Config, ConfigError};
 pub use core::Election;
+
+pub use config::{Config, ConfigError};
 pub use io::{Activity, Input, Output};
 pub use message::{DecodeError, MAX_TERM, Message, Stance};
 pub use rank::{Freshness, Rank};

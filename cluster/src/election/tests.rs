@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::time::Mono;
-
 use super::{Activity, Config, Election, Freshness, Input, Message, Output, Rank, Stance};
+use crate::time::Mono;
 
 fn id(n: u128) -> Uuid {
     Uuid::from_u128(n)

@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use super::core::{Election, Next, Phase};
+use super::io::Activity;
 use crate::time::Mono;
-
-use super::{
-    core::{Election, Next, Phase},
-    io::Activity,
-};
 
 /// The number of higher-ranked peers that lengthen a node's wait. With the default step, the wait grows by up to 80 ms.
 const STAGGERED: u32 = 8;

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use blake2::digest::{KeyInit, Mac, consts::U32};
+use blake2::digest::consts::U32;
+use blake2::digest::{KeyInit, Mac};
 use chacha20poly1305::XChaCha20Poly1305;
 use zeroize::Zeroizing;
 

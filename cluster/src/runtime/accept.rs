@@ -1,41 +1,33 @@
 //! Accepts connections, reads their prefaces, and passes the streams on. All of this has limits in time and number.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    select,
-    sync::{Semaphore, SemaphorePermit, mpsc, oneshot},
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::select;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::{
-    counters::Counters,
-    exchange::{self, Incoming, OUTGOING},
-    key_request::KeyService,
-    options::Limits,
-    sealed::{self, Channel, HandshakeError, Responder},
-    stream::{PeerStream, Revocation, prepare},
+use super::counters::Counters;
+use super::exchange::{
+    Incoming, OUTGOING, {self},
 };
-use crate::{
-    keyring::EntryName,
-    swim::{
-        StreamId,
-        wire::{Answer, ClusterHash, Preface, Refusal, StreamKind},
-    },
-    world::net::{TcpListener, TcpStream},
+use super::key_request::KeyService;
+use super::options::Limits;
+use super::sealed::{
+    Channel, HandshakeError, Responder, {self},
 };
+use super::stream::{PeerStream, Revocation, prepare};
+use crate::keyring::EntryName;
+use crate::swim::StreamId;
+use crate::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind};
+use crate::world::net::{TcpListener, TcpStream};
 
 /// The pause after a failed accept. The process has probably run out of file descriptors, so the next one would fail
 /// too.

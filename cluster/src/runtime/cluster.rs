@@ -1,42 +1,41 @@
 //! The handle with which a program uses its membership.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
-    time::Duration,
-};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::{
-    sync::{Semaphore, broadcast, mpsc, oneshot, watch},
-    task::JoinSet,
-    time::timeout,
-};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{
-    accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE},
-    clock::Clock,
-    counters::{Counters, Metrics},
-    dial::{Dialler, OpenError, Peer},
-    driver::{self, Command, Driver, INCOMING, Pending, STAMPS},
-    key_request::KeyService,
-    keys::SharedKeyring,
-    options::Options,
-    reporter::Reporter,
-    seeds::{self, BadSeed, Resolver},
-    stream::PeerStream,
+use super::accept::{
+    Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE, {self},
 };
-use crate::{
-    keyring::Keyring,
-    swim::{ConfigError, Event, Identity, Input, Member, Refused, Report, State, Stats, Swim, wire::StreamKind},
-    time::Mono,
-    world::{
-        self,
-        net::{TcpListener, UdpSocket},
-        spawn_blocking,
-    },
+use super::clock::Clock;
+use super::counters::{Counters, Metrics};
+use super::dial::{Dialler, OpenError, Peer};
+use super::driver::{
+    Command, Driver, INCOMING, Pending, STAMPS, {self},
+};
+use super::key_request::KeyService;
+use super::keys::SharedKeyring;
+use super::options::Options;
+use super::reporter::Reporter;
+use super::seeds::{
+    BadSeed, Resolver, {self},
+};
+use super::stream::PeerStream;
+use crate::keyring::Keyring;
+use crate::swim::wire::StreamKind;
+use crate::swim::{ConfigError, Event, Identity, Input, Member, Refused, Report, State, Stats, Swim};
+use crate::time::Mono;
+use crate::world::net::{TcpListener, UdpSocket};
+use crate::world::{
+    spawn_blocking, {self},
 };
 
 /// Requests of handles that wait for the driver. If the queue is full, the handle waits.

@@ -1,15 +1,11 @@
 //! The counters of a driver.
 
-use std::{
-    io,
-    sync::atomic::{AtomicU64, Ordering},
-    task::Poll,
-};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 
-use crate::swim::{
-    Stats,
-    wire::{Refusal, StreamKind},
-};
+use crate::swim::Stats;
+use crate::swim::wire::{Refusal, StreamKind};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {

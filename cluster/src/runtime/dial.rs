@@ -1,19 +1,20 @@
 //! Opens streams to other members, and describes why that failed.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{
-    counters::Counters,
-    keys::SharedKeyring,
-    sealed::{self, Channel},
-    stream::{PeerStream, prepare},
+use super::counters::Counters;
+use super::keys::SharedKeyring;
+use super::sealed::{
+    Channel, {self},
 };
+use super::stream::{PeerStream, prepare};
 use crate::keyring::{EntryName, Key};
 use crate::swim::wire::{Answer, ClusterHash, Preface, PrefaceError, Refusal, StreamKind};
 use crate::world::net::TcpStream;

@@ -1,39 +1,33 @@
 //! The task that owns the membership core: it passes the core all events, and carries out the core's outputs.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::{
-    select,
-    sync::{broadcast, mpsc, oneshot, watch},
-    task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
-};
+use tokio::select;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::{
-    clock::Clock,
-    cluster::View,
-    counters::Counters,
-    dial::Dialler,
-    exchange::{self, Incoming, OUTGOING, Outgoing},
-    reporter::Reporter,
-    stamp::StampStore,
+use super::clock::Clock;
+use super::cluster::View;
+use super::counters::Counters;
+use super::dial::Dialler;
+use super::exchange::{
+    Incoming, OUTGOING, Outgoing, {self},
 };
-use crate::{
-    keyring::Keyring,
-    swim::{Event, Input, Output, Refused, Report, Stamp, State, Stats, StreamId, Swim, wire::StreamKind},
-    world::{net::UdpSocket, spawn_blocking},
-};
+use super::reporter::Reporter;
+use super::stamp::StampStore;
+use crate::keyring::Keyring;
+use crate::swim::wire::StreamKind;
+use crate::swim::{Event, Input, Output, Refused, Report, Stamp, State, Stats, StreamId, Swim};
+use crate::world::net::UdpSocket;
+use crate::world::spawn_blocking;
 
 /// The number of datagrams that are read before the driver looks at other events.
 const DATAGRAMS_AT_ONCE: usize = 64;

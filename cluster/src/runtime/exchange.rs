@@ -1,19 +1,16 @@
 //! A stream for the membership's own frames: full-state exchanges and probes.
 
-use std::{io, time::Duration};
+use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    pin, select,
-    sync::mpsc,
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio::{pin, select};
 
-use super::{
-    counters::Counters,
-    stream::{PeerReader, PeerStream, PeerWriter},
-};
+use super::counters::Counters;
+use super::stream::{PeerReader, PeerStream, PeerWriter};
 use crate::swim::{StreamId, wire};
 
 /// Frames that wait to be written to one stream. An exchange has only a few frames, so if the queue is full, the peer

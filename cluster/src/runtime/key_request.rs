@@ -7,26 +7,23 @@
 //!
 //! Requests need an encrypted stream, so only a client with a valid key can send them. They cannot be replayed.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    task::JoinSet,
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{
-    dial::{Dialler, OpenError},
-    keys::SharedKeyring,
-    options::Limits,
-    stream::PeerStream,
-};
+use super::dial::{Dialler, OpenError};
+use super::keys::SharedKeyring;
+use super::options::Limits;
+use super::stream::PeerStream;
+use crate::keyring::{Change, Entry, EntryName, KEY_LEN, Key, KeyName, Keyring, MAX_KEYS};
+use crate::swim::wire::{ClusterHash, StreamKind};
 use crate::world;
-use crate::{
-    keyring::{Change, Entry, EntryName, KEY_LEN, Key, KeyName, Keyring, MAX_KEYS},
-    swim::wire::{ClusterHash, StreamKind},
-};
 
 /// How long a member may take to save its keys and answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);

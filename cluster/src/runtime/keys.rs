@@ -1,12 +1,14 @@
 //! The keys of a running member, and the file that stores them.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, Weak},
+use std::fs::{
+    File, OpenOptions, {self},
 };
+use std::io::{
+    Write, {self},
+};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::watch;
 use zeroize::Zeroizing;

@@ -36,11 +36,9 @@ mod stream;
 /// The fuzzers' entry points, see [`crate::fuzz`].
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz {
-    pub(crate) use super::{
-        key_request::fuzz as key_request,
-        sealed::fuzz::{head as stream_head, records as stream_records},
-        stamp::fuzz as stamp,
-    };
+    pub(crate) use super::key_request::fuzz as key_request;
+    pub(crate) use super::sealed::fuzz::{head as stream_head, records as stream_records};
+    pub(crate) use super::stamp::fuzz as stamp;
 }
 
 pub use accept::IncomingStream;

@@ -1,12 +1,15 @@
 //! The options of a driver.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{keys::KeyStore, stamp::StampStore};
-use crate::{keyring::Keyring, swim, world};
+use super::keys::KeyStore;
+use super::stamp::StampStore;
+use crate::keyring::Keyring;
+use crate::{swim, world};
 
 /// The identity of this member, its settings and its seeds.
 pub struct Options {

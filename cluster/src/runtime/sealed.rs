@@ -16,21 +16,20 @@
 //!
 //! In a cluster without keys, streams of protocol version 3 have the same records with checksums, see `guard`.
 
-use std::{
-    io::{self, IoSlice},
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
+use std::io::{
+    IoSlice, {self},
 };
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use snow::{Builder, HandshakeState};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use super::{counters::Counters, guard::Guard};
-use crate::{
-    keyring::{Key, KeyName},
-    swim::wire::{Answer, ClusterHash, Preface, SUMS_SINCE},
-};
+use super::counters::Counters;
+use super::guard::Guard;
+use crate::keyring::{Key, KeyName};
+use crate::swim::wire::{Answer, ClusterHash, Preface, SUMS_SINCE};
 
 /// The first bytes of an encrypted stream. Others begin with `MSTR`.
 pub(super) const MAGIC: [u8; 4] = *b"MSTS";

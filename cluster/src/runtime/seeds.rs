@@ -1,14 +1,14 @@
 //! Resolves the seeds, `host:port`, again and again, so that this member finds a seed whose address has changed.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use tokio::{
-    net::lookup_host,
-    select,
-    sync::watch,
-    task::JoinHandle,
-    time::{Instant, sleep, timeout_at},
-};
+use tokio::net::lookup_host;
+use tokio::select;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::swim::MAX_SEEDS;
 

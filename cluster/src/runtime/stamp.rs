@@ -4,13 +4,16 @@
 //! state of the membership has to survive a restart. A program with a database can implement [`StampStore`]; others use
 //! [`StampFile`].
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::{Path, PathBuf},
+use std::fs::{
+    File, {self},
 };
+use std::io::{
+    Write, {self},
+};
+use std::path::{Path, PathBuf};
 
-use crate::swim::{Stamp, wire::fnv1a};
+use crate::swim::Stamp;
+use crate::swim::wire::fnv1a;
 
 /// Saves one stamp. The driver calls it on a blocking thread.
 pub trait StampStore: Send + 'static {

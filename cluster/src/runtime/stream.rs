@@ -3,22 +3,21 @@
 //! If the cluster has keys, `sealed` encrypts the bytes, and the stream ends when its key is removed. Otherwise each
 //! record has a checksum.
 
-use std::{
-    io::{self, IoSlice},
-    net::SocketAddr,
-    pin::Pin,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Waker},
+use std::io::{
+    IoSlice, {self},
 };
-
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
 #[cfg(not(simulated))]
 use std::time::Duration;
 
 #[cfg(not(simulated))]
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
+#[cfg(not(simulated))]
+use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use uuid::Uuid;
 

@@ -47,25 +47,24 @@ use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
-use uuid::Uuid;
-
 pub use faults::Fault;
 pub use host::{Clock, EPOCH_MS, Host};
+use network::nanos;
 pub use network::{Latency, Network};
+use perform::Due;
 pub use queue::Queue;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use slices::Hold;
 pub use slices::Slices;
+use streams::Streams;
 pub use trial::{CONVERGES_WITHIN, Outcome, trial};
+use uuid::Uuid;
 pub use watch::{Observation, Record, Watch};
 
 use crate::keyring::Keyring;
 use crate::swim::{Config, ConfigError, Identity, Input, KnownMembers, Output, Parameters, Refused, Stamp, Swim};
 use crate::time::Now;
-use network::nanos;
-use perform::Due;
-use slices::Hold;
-use streams::Streams;
 
 /// The port of the hosts that [`Sim::add_next`] adds.
 const PORT: u16 = 7_000;

@@ -212,7 +212,9 @@ impl Swim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::swim::exchange::tests::{self as pages, identity};
+    use crate::swim::exchange::tests::{
+        identity, {self as pages},
+    };
     use crate::swim::{Config, Identity, Input, KnownMembers, Parameters, Stamp};
 
     const ROWS: u64 = 10_000;

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+
 use uuid::Uuid;
 
 use super::config::{BROADCAST_AGE, BROADCAST_QUEUE};

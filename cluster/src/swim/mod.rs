@@ -88,38 +88,34 @@ pub mod wire;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
-use uuid::Uuid;
-
+use buffers::Buffers;
 #[cfg(feature = "sim")]
 pub(crate) use config::SUSPICION_MAX_MULTIPLIER;
 pub use config::{Config, ConfigError, Lifeguard, Parameters};
-pub use event::Event;
-pub use hlc::Stamp;
-pub use io::{Input, MAX_BROADCAST, MAX_MESSAGE, MAX_SEEDS, Output, Refused, State, Stats, StreamId};
-#[cfg(feature = "sim")]
-pub use known::KnownMembers;
-pub use ledger::{Accusations, Verdicts};
-pub use member::{Identity, Member, MemberState};
-pub use report::{Histogram, Report};
-
-use crate::time::{Mono, Now};
-use buffers::Buffers;
 use config::{HEALTH_MAX, MAX_MEMBERS};
 use differences::Comparison;
 use dissemination::Dissemination;
 use estimates::Loss;
+pub use event::Event;
 use exchange::Exchanges;
 use health::Health;
 use hlc::Hlc;
+pub use hlc::Stamp;
+pub use io::{Input, MAX_BROADCAST, MAX_MESSAGE, MAX_SEEDS, Output, Refused, State, Stats, StreamId};
+#[cfg(feature = "sim")]
+pub use known::KnownMembers;
 use leave::Leaving;
 use ledger::Ledger;
+pub use ledger::{Accusations, Verdicts};
+pub use member::{Identity, Member, MemberState};
 use membership::{Peer, Record};
 use merge::MergeQueue;
 use own::Own;
 use probe::Probes;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 use relay::RelayedProbes;
+pub use report::{Histogram, Report};
 use roster::Roster;
 use round_trips::Overall;
 use seal::Seals;
@@ -128,6 +124,9 @@ use seen::Seen;
 use suspicion::Suspicions;
 use table::{Slot, Table};
 use timer::{Timer, Timers};
+use uuid::Uuid;
+
+use crate::time::{Mono, Now};
 
 /// A member of a cluster, as a state machine.
 #[derive(Debug)]

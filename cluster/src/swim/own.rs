@@ -21,10 +21,9 @@ use super::ledger::Note;
 use super::lww::{Incarnation, Removal};
 use super::member::reachable;
 use super::membership::{DUPLICATE_FOR, Source};
-use super::suspicion;
 use super::timer::Timer;
 use super::wire::{MAX_METADATA, Statement, VERSIONS};
-use super::{Stamp, Swim};
+use super::{Stamp, Swim, suspicion};
 use crate::time::{Mono, Now};
 
 /// The largest number of accusers to which a refutation is sent directly. The others receive it by gossip.

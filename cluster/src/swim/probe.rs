@@ -20,10 +20,9 @@ use rand::RngExt;
 use uuid::Uuid;
 
 use super::member::MemberState;
-use super::round_trips;
 use super::timer::Timer;
 use super::wire::{Message, NACK_SINCE, Statement};
-use super::{Stamp, Swim};
+use super::{Stamp, Swim, round_trips};
 use crate::time::{Mono, Now};
 
 /// A period that begins late by more than this part of the probe time-out is a sign that this machine is slow.

@@ -3,10 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::Swim;
-use super::estimates;
 use super::ledger::{Accusations, Verdicts};
 use super::round_trips::BOUNDS;
+use super::{Swim, estimates};
 
 /// The distribution of direct probes' round trips since the start.
 #[derive(Debug, Clone, PartialEq, Eq)]

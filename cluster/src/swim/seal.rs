@@ -18,10 +18,9 @@
 //! and very old packets. A receiver forgets the windows when it restarts. Therefore packets with user messages or
 //! broadcasts are *bound* to one start of the receiver: its boot number is authenticated with the head, but not sent.
 
-use rand::Rng;
-
 use chacha20poly1305::aead::{AeadInPlace, Tag};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use rand::Rng;
 use uuid::Uuid;
 
 use super::seen::Seen;

@@ -9,7 +9,9 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::lww::{Incarnation, Reason, Removal};
-use super::wire::{self, Envelope, Message, Statement};
+use super::wire::{
+    Envelope, Message, Statement, {self},
+};
 use super::*;
 use crate::time::Wall;
 

@@ -1,14 +1,13 @@
 //! The scenarios, each over many seeds.
 
-use std::{ops::Range, time::Duration};
+use std::ops::Range;
+use std::time::Duration;
 
 use muster_cluster::election::Input;
 use rand::RngExt;
 
-use crate::{
-    vote::Flaw,
-    world::{Plan, World, id, ms, up_to},
-};
+use crate::vote::Flaw;
+use crate::world::{Plan, World, id, ms, up_to};
 
 /// The time in which a working network must agree on a leader: one election, two failed attempts and a deferral.
 const BOUND: Duration = Duration::from_millis(3_000);

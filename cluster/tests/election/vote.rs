@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use muster_cluster::{election::Freshness, time::Mono};
+use muster_cluster::election::Freshness;
+use muster_cluster::time::Mono;
 
 /// A defect of the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,19 +1,18 @@
 //! A cluster in virtual time. The network is that of `muster_cluster::sim`.
 
-use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::time::Duration;
 
-use muster_cluster::{
-    election::{Config, Election, Input, Message, Output},
-    sim::{Latency, Network, Queue},
-    time::Mono,
-};
-use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
+use muster_cluster::election::{Config, Election, Input, Message, Output};
+use muster_cluster::sim::{Latency, Network, Queue};
+use muster_cluster::time::Mono;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
-use crate::{
-    checks::History,
-    vote::{Ballot, Disk, Flaw, Role, Voter},
-};
+use crate::checks::History;
+use crate::vote::{Ballot, Disk, Flaw, Role, Voter};
 
 pub(crate) fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

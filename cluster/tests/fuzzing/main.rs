@@ -1,4 +1,4 @@
-//! Replays the inputs in `fuzz/corpus`, which libFuzzer found (see `fuzz/README.md`), and runs random mutations of
+//! Replays the inputs in `testing/fuzz/corpus`, which libFuzzer found (see `testing/fuzz/README.md`), and runs random mutations of
 //! them.
 //!
 //! Random mutations find less than a fuzzer that measures coverage, but run many times as fast:
@@ -9,7 +9,7 @@
 
 #![expect(clippy::expect_used, reason = "a test's panic is its verdict, in its helpers too")]
 
-mod runner;
+use muster_test_support::fuzz;
 mod seeds;
 
 use std::path::{Path, PathBuf};
@@ -18,20 +18,20 @@ use muster_cluster::fuzz::TARGETS;
 
 /// The folder with the inputs of all targets.
 fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus")
 }
 
 #[test]
 fn corpus_is_accepted() {
-    runner::replay(TARGETS, &corpus());
+    fuzz::replay(TARGETS, &corpus());
 }
 
 #[test]
 fn mutated_corpus_is_accepted() {
     // This takes a second or two in a debug build.
-    runner::run_all(
+    fuzz::run_all(
         TARGETS,
-        |target| runner::saved(&corpus(), target),
+        |target| fuzz::saved(&corpus(), target),
         |target| if target == "core" { 200 } else { 3_000 },
     );
 }

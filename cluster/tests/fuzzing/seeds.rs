@@ -1,6 +1,6 @@
 //! Creates initial inputs for the fuzz targets, for example from the packets of a simulated cluster.
 //!
-//! `MUSTER_FUZZ_SEEDS=1 cargo test -p muster-cluster --test fuzzing seeds` writes them to `fuzz/corpus`.
+//! `MUSTER_FUZZ_SEEDS=1 cargo test -p muster-cluster --test fuzzing seeds` writes them to `testing/fuzz/corpus`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,9 @@ use std::time::Duration;
 use muster_cluster::election::{Freshness, MAX_TERM, Message, Rank, Stance};
 use muster_cluster::keyring::{Key, encode_key};
 #[cfg(feature = "runtime")]
-use muster_cluster::runtime::{StampFile, StampStore};
+use muster_cluster::runtime::StampFile;
+#[cfg(feature = "runtime")]
+use muster_cluster::runtime::StampStore;
 use muster_cluster::sim::{Observation, Sim, Watch};
 use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind};
 use muster_cluster::swim::{Input, Parameters};

@@ -1,18 +1,16 @@
 //! Starts members on loopback, and waits for conditions.
 
-use std::{future::Future, net::SocketAddr, time::Duration};
+use std::future::Future;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use muster_cluster::{
-    keyring::Keyring,
-    runtime::{Cluster, IncomingStream, Limits, Metrics, Options, StampFile, View},
-    swim::{Config, Event, MemberState, Parameters},
-};
+use muster_cluster::keyring::Keyring;
+use muster_cluster::runtime::{Cluster, IncomingStream, Limits, Metrics, Options, StampFile, View};
+use muster_cluster::swim::{Config, Event, MemberState, Parameters};
 use tempfile::TempDir;
-use tokio::{
-    net::{TcpListener, UdpSocket},
-    sync::{broadcast, mpsc},
-    time::{sleep, timeout},
-};
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::{broadcast, mpsc};
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 /// The limit for every wait. It is long enough for a busy machine.

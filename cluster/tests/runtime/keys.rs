@@ -1,17 +1,11 @@
 //! Members with keys: they refuse others without an answer, and can change their keys while they run.
 
-use muster_cluster::{
-    keyring::{Change, Entry, EntryName, Key, Keyring},
-    runtime::{AskError, KeyReport, KeyRequest, Limits, Metrics, OpenError, Peer, ask},
-    swim::{
-        MemberState,
-        wire::{Answer, ClusterHash, Preface, StreamKind},
-    },
-};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-};
+use muster_cluster::keyring::{Change, Entry, EntryName, Key, Keyring};
+use muster_cluster::runtime::{AskError, KeyReport, KeyRequest, Limits, Metrics, OpenError, Peer, ask};
+use muster_cluster::swim::MemberState;
+use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, StreamKind};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use uuid::Uuid;
 
 use crate::fixture::{DEADLINE, Node, Plan, within};

@@ -1,12 +1,13 @@
 //! Members find each other, notice failures, and exchange messages.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
-use muster_cluster::{
-    runtime::{Cluster, LeaveError, OpenError, Options, RequestError, StampFile, StampStore, StartError, Stopped},
-    swim::{Event, MAX_MESSAGE, MemberState, Refused, Stamp},
+use muster_cluster::runtime::{
+    Cluster, LeaveError, OpenError, Options, RequestError, StampFile, StampStore, StartError, Stopped,
 };
+use muster_cluster::swim::{Event, MAX_MESSAGE, MemberState, Refused, Stamp};
 use tokio::net::{TcpListener, UdpSocket};
 use uuid::Uuid;
 

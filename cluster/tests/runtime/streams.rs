@@ -2,17 +2,11 @@
 
 use std::time::Duration;
 
-use muster_cluster::{
-    runtime::{Limits, OpenError, Peer, Step},
-    swim::{
-        MemberState,
-        wire::{Answer, ClusterHash, Preface, Refusal, StreamKind, VERSIONS, VersionRange},
-    },
-};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpSocket, TcpStream},
-};
+use muster_cluster::runtime::{Limits, OpenError, Peer, Step};
+use muster_cluster::swim::MemberState;
+use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind, VERSIONS, VersionRange};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use uuid::Uuid;
 
 use crate::fixture::{Node, Plan, bind, start_all, within};

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Weak;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use muster_client::api::cluster::{Activity, ActivitySample};
+use muster_api::cluster::{Activity, ActivitySample};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

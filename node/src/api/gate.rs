@@ -6,29 +6,33 @@
 //!
 //! - Each check uses the users as this node has them at that moment. So a watch ends when its permission does.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
-//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::kv::access) it.
+//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::access) it.
 //! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::get_in_touch) before it
 //!   checks a write.
 
-use std::fmt::{self, Display};
+use std::fmt::{
+    Display, {self},
+};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_client::api::users::{Access, Space};
+use muster_api::users::{Access, Space};
 use muster_listener::{Peer, Remote};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::login::{self, Login, Logins};
-use crate::kv::access::Needs;
-use crate::kv::service::Keyspace;
-use crate::kv::users::{Permission, UserChange, Users};
-use crate::kv::{
+use super::login::{
+    Login, Logins, {self},
+};
+use crate::model::access::Needs;
+use crate::model::users::{Permission, UserChange, Users};
+use crate::model::{
     AccessError, Author, ClusterVersion, Freshness, Keys, LeaseId, Operation, Origin, ReadError, WriteError,
 };
+use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 
 /// How long a login waits for the latest users. Without a leader, it then uses those that this node has.

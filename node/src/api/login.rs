@@ -16,13 +16,15 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use muster_cluster::world;
 use muster_listener::{Budget, Holder, Remote, Share};
 use parking_lot::Mutex;
-use ring::hmac::{self, HMAC_SHA256};
+use ring::hmac::{
+    HMAC_SHA256, {self},
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::gate::Denial;
-use crate::kv::Author;
-use crate::kv::users::{Users, fingerprint};
+use crate::model::Author;
+use crate::model::users::{Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;

@@ -1,7 +1,6 @@
 //! The client port. [`http`] serves Muster's API, and [`etcd`] that of etcd. The other modules are for both.
 
 mod activity;
-pub(crate) mod admin;
 mod admission;
 pub(crate) mod etcd;
 mod gate;

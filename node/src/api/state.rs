@@ -7,15 +7,14 @@ use std::sync::atomic::AtomicBool;
 use muster_listener::Outgoing;
 
 use super::activity::Recorder;
-use super::admin::Admin;
 use super::admission::Admission;
 use super::etcd::Etcd;
 use super::gate::Gate;
 use super::http::Metrics;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
-use crate::kv::service::Keyspace;
-use crate::parts::Parts;
-use crate::ring::Ring;
+use crate::service::admin::Admin;
+use crate::service::kv::Keyspace;
+use crate::service::ring::Ring;
 
 /// 256 MiB of long responses that clients have not read yet: fifty of the longest pages, or sixteen of the longest
 /// values.
@@ -59,7 +58,7 @@ impl AppState {
         self.limits.value_size + (512 << 10)
     }
 
-    pub(crate) fn new(parts: &Parts, flags: &Flags) -> Self {
+    pub(crate) fn new(keyspace: Arc<Keyspace>, ring: Arc<Ring>, admin: Arc<Admin>, flags: &Flags) -> Self {
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
         let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };
@@ -69,12 +68,12 @@ impl AppState {
             None => WriteLimits { value_size: usize::MAX, ..limits },
         };
         Self {
-            keyspace: parts.keyspace.clone(),
-            ring: parts.ring.ring.clone(),
-            admin: parts.admin.clone(),
+            keyspace: keyspace.clone(),
+            ring,
+            admin,
             limits,
             etcd_limits,
-            gate: Gate::new(parts.keyspace.clone()),
+            gate: Gate::new(keyspace),
             etcd: Etcd::new(flags.tls.tls_cert.is_some()),
             admission: Admission::new(max_value_size),
             outgoing: Outgoing::new(RESPONSE_BUDGET),

@@ -1,4 +1,4 @@
-//! The flags of the node. `MUSTER_*` variables and a TOML file can set them too (see [`muster_client::flags`]).
+//! The flags of the node. `MUSTER_*` variables and a TOML file can set them too (see [`muster_common::flags`]).
 //!
 //! `value` checks each value by itself. This file checks that they fit together.
 
@@ -11,16 +11,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser, Subcommand};
-use muster_client::api::quantity::{Size, Span};
-use muster_client::flags::count;
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use muster_api::quantity::{Size, Span};
 use muster_client::http::Credentials;
+use muster_common::flags::count;
 use muster_listener::TlsFlags;
-
-use crate::raft::membership::settings;
-use crate::recovery::Recover;
-
+use uuid::Uuid;
 pub use value::{LARGEST_VALUE, LONGEST_NAME, Listen};
+
+use crate::model::settings;
 
 /// The largest value of Muster's API without `--max-value-size`.
 pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
@@ -192,6 +191,20 @@ pub enum Command {
     },
 }
 
+/// How to recover.
+#[derive(Args, Debug, Clone)]
+pub struct Recover {
+    /// Recover, as the only voter of a new cluster. CLUSTER_ID is the present id, which this command shows without the
+    /// flag.
+    #[arg(long, value_name = "CLUSTER_ID")]
+    pub confirm: Option<Uuid>,
+
+    /// Recover even if a program answers at the last known address of another member. Use this only if the address
+    /// belongs to another program now.
+    #[arg(long)]
+    pub even_if_reached: bool,
+}
+
 /// Parses the flags of this process. Exits with status 2 if they are invalid.
 pub fn parse() -> Flags {
     try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
@@ -199,7 +212,7 @@ pub fn parse() -> Flags {
 
 /// Parses the given arguments.
 pub fn try_parse(args: impl IntoIterator<Item = OsString>) -> Result<Flags, clap::Error> {
-    let flags: Flags = muster_client::flags::try_parse(args.into_iter().map(spell_out))?;
+    let flags: Flags = muster_common::flags::try_parse(args.into_iter().map(spell_out))?;
     match flags.contradiction() {
         None => Ok(flags),
         Some(why) => Err(Flags::command().error(ErrorKind::ValueValidation, why)),
@@ -409,12 +422,7 @@ mod tests {
         let recover = command.find_subcommand_mut("recover").unwrap();
         let help = recover.render_long_help().to_string();
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/help/recover.txt");
-        if std::env::var_os("UPDATE").is_some() {
-            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-            std::fs::write(&file, &help).unwrap();
-        }
-        let reviewed = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(help == reviewed, "differs from {}; UPDATE=1 rewrites it:\n{help}", file.display());
+        muster_test_support::transcript::assert_matches(file, &help);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-use muster_client::api::quantity::Size;
+use muster_api::quantity::Size;
 
 /// 16 MiB: a value travels in one log entry, and an entry must fit one frame between peers.
 pub const LARGEST_VALUE: u64 = 16 << 20;

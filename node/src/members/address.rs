@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::discovery::Discovery;
-use crate::route;
-use crate::startup::StartError;
+use super::gossip::GossipError;
+use crate::members::route;
 
 /// How often a node checks its address: about as often as others would declare it dead.
 const LOOK: Duration = Duration::from_secs(2);
@@ -28,17 +28,17 @@ const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2
 
 /// The address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(crate) struct Place {
     /// The address that other nodes are told.
-    pub(super) host: IpAddr,
+    pub(crate) host: IpAddr,
     /// The address to return to when it works again, also after a restart. `None` while `host` is a guess, because no
     /// node on another machine is known.
-    pub(super) home: Option<IpAddr>,
+    pub(crate) home: Option<IpAddr>,
 }
 
 impl Context {
     /// The address to start with.
-    pub(super) async fn place(&self, bound: IpAddr) -> Result<Place, StartError> {
+    pub(crate) async fn place(&self, bound: IpAddr) -> Result<Place, GossipError> {
         let kept = self.with_identity(|identity| identity.advertised().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
         let last = Place { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
@@ -67,7 +67,7 @@ impl Context {
     /// Returns the new address once it differs from `before`: the network gave the machine another one, its name
     /// resolves to another one, or the first member on another machine was found. The others' addresses do not count,
     /// because they may be changing as well.
-    pub(super) async fn moved(&self, bound: IpAddr, before: Place) -> Place {
+    pub(crate) async fn moved(&self, bound: IpAddr, before: Place) -> Place {
         let pause = if self.flags.advertise.is_some() { ASK } else { LOOK };
         loop {
             sleep(pause).await;
@@ -83,7 +83,7 @@ impl Context {
     }
 
     /// Tells the registries the address of this node, and keeps it for the next start.
-    pub(super) async fn keep_place(&self, Place { host, home }: Place) {
+    pub(crate) async fn keep_place(&self, Place { host, home }: Place) {
         if let Some(discovery) = &self.discovery
             && self.flags.advertise.is_none()
             // Clients may use another network than members.
@@ -101,7 +101,7 @@ impl Context {
     }
 
     /// The address of the client port that other nodes are told.
-    pub(super) fn http_name(&self, at: SocketAddr, host: IpAddr) -> String {
+    pub(crate) fn http_name(&self, at: SocketAddr, host: IpAddr) -> String {
         match self.flags.advertised_http(at.port()) {
             Some(named) => named,
             None if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
@@ -179,7 +179,7 @@ fn fits(bound: IpAddr, host: IpAddr) -> bool {
 }
 
 /// Waits until a name resolves, for a while.
-async fn has_address(name: &str, bound: IpAddr) -> Result<(), StartError> {
+async fn has_address(name: &str, bound: IpAddr) -> Result<(), GossipError> {
     let Err(why) = resolve(name, bound).await else { return Ok(()) };
     warn!("{why}; trying again for {} s", NAMED.as_secs());
     let again = async {
@@ -187,7 +187,7 @@ async fn has_address(name: &str, bound: IpAddr) -> Result<(), StartError> {
             sleep(LOOK).await;
         }
     };
-    timeout(NAMED, again).await.map_err(|_| StartError::Flag(format!("{why}; name one that others can reach")))
+    timeout(NAMED, again).await.map_err(|_| GossipError::Advertise(format!("{why}; name one that others can reach")))
 }
 
 /// The addresses of a name that other nodes can reach. Loopback is left out: many systems resolve their own name to

@@ -28,7 +28,7 @@ impl Context {
     }
 
     /// Addresses where another node may be: members of this node's last run, `--join`, and what the registries say.
-    pub(super) async fn seeds(&self) -> Vec<String> {
+    pub(crate) async fn seeds(&self) -> Vec<String> {
         let mut seeds: BTreeSet<String> = self.remembered().await.into_iter().collect();
         seeds.extend(self.flags.join.iter().cloned());
         if let Some(discovery) = &self.discovery {
@@ -38,7 +38,7 @@ impl Context {
     }
 
     /// The addresses of members that were alive lately.
-    pub(super) async fn remembered(&self) -> Vec<String> {
+    pub(crate) async fn remembered(&self) -> Vec<String> {
         self.with_identity(|identity| identity.peers().to_vec()).await
     }
 }

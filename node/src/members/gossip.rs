@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, StampFile, View};
-use muster_cluster::swim::{self, Report};
+use muster_cluster::swim::{
+    Report, {self},
+};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
@@ -13,28 +15,27 @@ use uuid::Uuid;
 use super::address::Place;
 use super::context::Context;
 use super::roster::{Card, Roster};
-use crate::kv::ClusterVersion;
 use crate::metrics::{Kind, Text};
-use crate::startup::StartError;
+use crate::model::ClusterVersion;
 
 /// The file in the data dir with the last stamp of this node in gossip.
 pub(crate) const STAMP_FILE: &str = "stamp";
 
-/// How many free ports are tried. A port that is free for TCP may be taken for UDP.
-const PORT_TRIES: usize = 16;
-
-/// Binds UDP and TCP to the same port. Port 0 picks one that is free for both.
-pub async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
-    let mut last = io::Error::from(io::ErrorKind::AddrInUse);
-    for _ in 0..PORT_TRIES {
-        let tcp = TcpListener::bind(address).await?;
-        match UdpSocket::bind(tcp.local_addr()?).await {
-            Ok(udp) => return Ok((udp, tcp)),
-            Err(error) if address.port() == 0 => last = error,
-            Err(error) => return Err(error),
-        }
-    }
-    Err(last)
+/// Why gossip cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum GossipError {
+    /// The name in `--advertise` has no address.
+    #[error("{0}")]
+    Advertise(String),
+    /// The system does not tell the address of the peer port.
+    #[error(transparent)]
+    Socket(#[from] io::Error),
+    /// The file with the keys cannot be used.
+    #[error(transparent)]
+    Keys(#[from] muster_cluster::runtime::ReadKeysError),
+    /// The protocol refuses its options.
+    #[error(transparent)]
+    Protocol(#[from] muster_cluster::runtime::StartError),
 }
 
 /// This node's part in gossip.
@@ -45,7 +46,7 @@ pub struct Gossip {
     /// All known members, this node included. Changes only when more than times have changed.
     pub members: watch::Receiver<Arc<Roster>>,
     /// The metadata of this node, see [`Self::publish`].
-    pub(super) own: watch::Sender<Card>,
+    pub(crate) own: watch::Sender<Card>,
     /// The last change of `own` that it has seen is the one from the start.
     published: watch::Receiver<Card>,
     place: Place,
@@ -64,7 +65,7 @@ impl Gossip {
         cluster_id: Option<Uuid>,
         (udp, tcp): (UdpSocket, TcpListener),
         http_at: SocketAddr,
-    ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
+    ) -> Result<(Self, mpsc::Receiver<IncomingStream>), GossipError> {
         let peer_at = tcp.local_addr()?;
         let place = context.place(peer_at.ip()).await?;
         context.keep_place(place).await;
@@ -99,7 +100,7 @@ impl Gossip {
     }
 
     /// Tells the others each change of `own`.
-    pub(super) async fn publish(&self) {
+    pub(crate) async fn publish(&self) {
         let mut own = self.published.clone();
         while own.changed().await.is_ok() {
             let metadata = own.borrow_and_update().encode();
@@ -108,7 +109,7 @@ impl Gossip {
     }
 
     /// Tells the others when this node has another address.
-    pub(super) async fn follow_address(&self, context: &Context) {
+    pub(crate) async fn follow_address(&self, context: &Context) {
         let mut place = self.place;
         loop {
             place = context.moved(self.peer_at.ip(), place).await;

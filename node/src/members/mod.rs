@@ -5,6 +5,6 @@ pub mod context;
 pub mod discovery;
 pub mod gossip;
 pub mod identity;
-pub mod joining;
 pub mod roster;
+pub(crate) mod route;
 pub mod set_aside;

@@ -10,7 +10,7 @@ use muster_cluster::time::Mono;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::kv::ClusterVersion;
+use crate::model::ClusterVersion;
 
 /// The metadata of a node, which gossip carries.
 ///

@@ -5,8 +5,12 @@
 //! folder first. After a crash, the next start moves the rest. Files that do not belong to the node stay: keys, a file
 //! with flags, the `lost+found` of a volume.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    Write, {self},
+};
 use std::path::{Component, Path};
 
 use uuid::Uuid;

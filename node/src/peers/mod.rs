@@ -11,6 +11,7 @@
 pub(crate) mod frame;
 pub(crate) mod greeting;
 pub(crate) mod limits;
+pub mod port;
 pub(crate) mod rpc;
 
 use std::collections::BTreeMap;
@@ -19,19 +20,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::runtime::{Cluster, OpenError};
-use parking_lot::Mutex;
-use tokio::sync::watch;
-use uuid::Uuid;
-
 use greeting::{Hello, Welcome};
-
 /// The half of a connection that reads.
 pub(crate) use muster_cluster::runtime::PeerReader;
 /// A connection to or from a peer, behind the cluster library's preface.
 pub use muster_cluster::runtime::PeerStream;
 /// The half of a connection that writes.
 pub(crate) use muster_cluster::runtime::PeerWriter;
+use muster_cluster::runtime::{Cluster, OpenError};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use uuid::Uuid;
 
 /// How long the dialling node waits for the answer to its hello. A live peer takes one round trip.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,7 +167,7 @@ pub(crate) async fn none(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) ->
             Ok(())
         }
     }
-    let (udp, tcp) = crate::members::gossip::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let (udp, tcp) = port::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let options = Options::new(Config::lan("test"), me, tcp.local_addr().unwrap(), NoDisk);
     Peers::new(Cluster::start(options, udp, tcp).await.unwrap().0, cluster_id)
 }

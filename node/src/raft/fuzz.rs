@@ -3,16 +3,18 @@
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::rollback;
-use super::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
 use super::wire::{AdminCall, Answer, Call, DiskReport, FollowerState, PeerRecord, Refusal};
+use super::{rollback, snapshot_stream};
 use crate::fuzz::same_again;
-use crate::kv::{Operation, Write};
-use crate::peers::frame::{self, FrameReader};
+use crate::model::{Operation, Write};
+use crate::peers::frame::{
+    FrameReader, {self},
+};
 use crate::peers::greeting::{Hello, Welcome};
 
 /// Reads the bytes as frames of every type that a connection may carry.

@@ -8,11 +8,10 @@ use uuid::Uuid;
 
 use super::intake::Intake;
 use super::leader_lease::handle_vote;
-use super::membership::settings;
 use super::tally::Round;
 use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, Answer, CALL_STREAM, Call, Refusal, SNAPSHOT_STREAM};
 use super::{Replication, replication_stream, snapshot_stream};
-use crate::kv::Author;
+use crate::model::{Author, settings};
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::{PeerStream, rpc};
 

@@ -1,4 +1,4 @@
-//! The leader's part in leases: it renews them, and proposes their expiry. [`crate::kv::lessor`] keeps the deadlines.
+//! The leader's part in leases: it renews them, and proposes their expiry. [`crate::model::lessor`] keeps the deadlines.
 //!
 //! A lease never ends early:
 //!
@@ -18,8 +18,8 @@ use super::proposer::Proposer;
 use super::read_index::{ReadIndex, call_leader};
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Refusal};
-use crate::kv::lessor::{CONTACT_INTERVAL, Lessor};
-use crate::kv::{ClusterOperation, LeaseId, Outcome};
+use crate::model::lessor::{CONTACT_INTERVAL, Lessor};
+use crate::model::{ClusterOperation, LeaseId, Outcome};
 use crate::storage::Position;
 use crate::storage::state::State;
 

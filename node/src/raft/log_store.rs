@@ -9,7 +9,9 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
+use futures_util::stream::{
+    BoxStream, Stream, TryStreamExt, {self},
+};
 use muster_cluster::world::spawn_blocking;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
@@ -345,7 +347,7 @@ mod tests {
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::kv::ClusterOperation;
+    use crate::model::ClusterOperation;
     use crate::raft::types::{Batch, NodeId};
     use crate::storage::{Storage, StorageOptions, state};
 

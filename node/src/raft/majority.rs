@@ -10,7 +10,7 @@
 //! - A request that only brings a new commit index ends at the same entry as the one before it. The response to the
 //!   earlier request thus confirms the later one, which may never have arrived.
 //! - Example: a leader sleeps while another one is elected and takes writes. It wakes up, sends a new commit index, and
-//!   then reads a response that has waited in the socket since before its sleep. `whole/tests/sleeper.rs` reproduces
+//!   then reads a response that has waited in the socket since before its sleep. `testing/sim/tests/sleeper.rs` reproduces
 //!   this.
 //! - Fix: a response must name its request, and confirm only that one.
 //!

@@ -58,37 +58,38 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster_cluster::election::{self, Activity, Election};
+pub use compaction::Compaction;
+pub use engine::Options;
+use full_disks::FullDisks;
+use leadership::Contact;
+pub use leases::LeaseTime;
+pub(crate) use leases::{LeaseCall, Leases};
+use muster_cluster::election::{
+    Activity, Election, {self},
+};
 use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
+pub(crate) use proposer::Proposer;
+pub(crate) use read_index::{Point, ReadIndex};
+pub use requests::Requests;
+pub use rollback::{Eligibility, Guard, Objection, Others, Registries};
+#[cfg(simulated)]
+pub use simulated::to_json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use transfer::Transfer;
+use types::{Node, NodeId, Raft};
 use uuid::Uuid;
+pub use view::{ClusterView, EngineRole, Figures};
+pub use wire::AdminRefusal;
+pub(crate) use wire::Refusal;
+use wire::{CALL_STREAM, Calls};
 
 use crate::members::roster::Roster;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
 use crate::storage::{OpenError, Storage};
-use full_disks::FullDisks;
-use leadership::Contact;
-pub use leases::LeaseTime;
-pub(crate) use leases::{LeaseCall, Leases};
-pub(crate) use proposer::Proposer;
-pub(crate) use read_index::{Point, ReadIndex};
-use transfer::Transfer;
-use types::{Node, NodeId, Raft};
-pub(crate) use wire::Refusal;
-use wire::{CALL_STREAM, Calls};
-
-pub use compaction::Compaction;
-pub use engine::Options;
-pub use requests::Requests;
-pub use rollback::{Eligibility, Guard, Objection, Others, Registries};
-#[cfg(simulated)]
-pub use simulated::to_json;
-pub use view::{ClusterView, EngineRole, Figures};
-pub use wire::AdminRefusal;
 
 /// How long a stopping leader waits for its successor. A transfer takes a few milliseconds, and some hosts give a
 /// container only a second to stop.

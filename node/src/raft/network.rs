@@ -12,17 +12,19 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use tokio::time::Instant;
 
 use super::compaction::Begin;
 use super::replication_stream::{Purpose, ReplicationStream};
-use super::snapshot_stream::{self, Progress};
+use super::snapshot_stream::{
+    Progress, {self},
+};
 use super::state_machine::SnapshotData;
 use super::tally::{Refusals, Refused, Round};
 use super::types::{Node, NodeId, Snapshot, TypeConfig, Vote};
 use super::wire::{Answer, Call, Calls};
 use crate::peers::rpc::RpcError;
 use crate::peers::{ConnectError, Peers};
-use tokio::time::Instant;
 
 /// A peer that cannot be reached is tried again after 20 ms, then 40, up to half a second. A restarted voter is back
 /// within a heartbeat or two, and a dead one costs little.

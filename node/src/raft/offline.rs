@@ -1,4 +1,4 @@
-//! The part of a [recovery](crate::recovery) that reads and extends the log of a stopped node, so that this node can go
+//! The part of a [recovery](crate::startup::recovery) that reads and extends the log of a stopped node, so that this node can go
 //! on as the only voter.
 //!
 //! ```text
@@ -15,9 +15,8 @@ use std::sync::mpsc;
 
 use uuid::Uuid;
 
-use super::membership::settings;
 use super::types::{Batch, Membership, Node, NodeId, Payload, StoredMembership, Vote};
-use crate::kv::{ClusterOperation, Command, Operation, Write};
+use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};
 

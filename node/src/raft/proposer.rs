@@ -26,7 +26,7 @@ use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Commit, Refusal};
-use crate::kv::{ClusterOperation, Command, Outcome, Write};
+use crate::model::{ClusterOperation, Command, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
 
@@ -344,15 +344,14 @@ fn announce(view: &ClusterView, Commit { entry, vote }: Commit) {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use muster_client::api::header::MAX_IDEMPOTENCY_KEY;
-    use muster_client::api::key::MAX_KEY;
-
+    use muster_api::header::MAX_IDEMPOTENCY_KEY;
+    use muster_api::key::MAX_KEY;
     use tokio::time::timeout;
 
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
     use crate::flags::LARGEST_VALUE;
-    use crate::kv::{Command, Condition, Envelope, Idempotency, Operation, Put};
+    use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put};
     use crate::peers::frame;
 
     /// The longest write that a client may send with a value of this length.

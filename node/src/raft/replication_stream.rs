@@ -21,7 +21,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::{FutureExt, MaybeDone, maybe_done};
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{
+    BoxStream, {self},
+};
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
@@ -37,7 +39,9 @@ use super::leadership::Contact;
 use super::network::unreachable;
 use super::types::{LogId, NodeId, TypeConfig};
 use super::wire::APPEND_STREAM;
-use crate::peers::frame::{self, FrameReader};
+use crate::peers::frame::{
+    FrameReader, {self},
+};
 use crate::peers::{ConnectError, PeerReader, PeerStream, PeerWriter, Peers};
 
 /// Requests that may be under way at once: enough to keep a disk busy, and few enough that a conflict wastes little.
@@ -376,7 +380,7 @@ mod tests {
 
     use super::super::types::{Batch, Entry, Payload, Vote, log_id};
     use super::*;
-    use crate::kv::Operation;
+    use crate::model::Operation;
     use crate::storage::Position;
 
     fn request(index: u64, bytes: usize) -> AppendEntriesRequest<TypeConfig> {

@@ -14,14 +14,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
-use super::membership::{rules, settings};
+use super::membership::rules;
 use super::proposer::Proposer;
 use super::transfer::Transfer;
 use super::types::NodeId;
 use super::view::ClusterView;
 use super::wire::{AdminCall, AdminRefusal, Answer, Call, Calls, Refusal};
-use crate::kv::users::Users;
-use crate::kv::{AccessError, Author, ClusterOperation, ClusterVersion, Command, Origin, Outcome, Rejection, Write};
+use crate::model::users::Users;
+use crate::model::{
+    AccessError, Author, ClusterOperation, ClusterVersion, Command, Origin, Outcome, Rejection, Write, settings,
+};
 use crate::peers::rpc::RpcError;
 
 /// How long the leader works on a forwarded request.

@@ -22,7 +22,9 @@ use super::network::unreachable;
 use super::state_machine::SnapshotData;
 use super::types::{NodeId, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote, position};
 use super::wire::SNAPSHOT_STREAM;
-use crate::peers::frame::{self, FrameReader};
+use crate::peers::frame::{
+    FrameReader, {self},
+};
 use crate::peers::{PeerStream, Peers};
 use crate::storage::snapshot::StagedSnapshot;
 use crate::storage::state::{State, StateError};

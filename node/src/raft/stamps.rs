@@ -51,7 +51,7 @@ impl Stamps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::memory::REMEMBERED_MS;
+    use crate::model::idempotency::REMEMBERED_MS;
 
     const WALL: Duration = Duration::from_millis(1_700_000_000_000);
     const DAY: Duration = Duration::from_secs(86_400);

@@ -13,10 +13,12 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use super::types::{
     Applied, Entry, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
 };
-use crate::kv::{ClusterOperation, Command, Write};
+use crate::model::{ClusterOperation, Command, Write};
 use crate::storage::log::Log;
 use crate::storage::snapshot::{SnapshotReader, SnapshotView, StagedSnapshot};
-use crate::storage::state::{self, Change, State, StateError};
+use crate::storage::state::{
+    Change, State, StateError, {self},
+};
 use crate::storage::{DiskSpace, in_place};
 
 /// Bytes of writes that are applied together. The first write waits for the last one, and all of them are in memory.

@@ -196,7 +196,7 @@ impl Transfer {
 mod tests {
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
-    use crate::kv::ClusterOperation;
+    use crate::model::ClusterOperation;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_leadership_won_during_a_failing_transfer_is_given_up() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
-use crate::kv::{Outcome, Write};
+use crate::model::{Outcome, Write};
 use crate::storage::Position;
 
 #[cfg(simulated)]
@@ -141,7 +141,7 @@ impl fmt::Display for Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Operation;
+    use crate::model::Operation;
 
     #[test]
     fn an_entry_survives_its_encoding() {

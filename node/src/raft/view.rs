@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use muster_cluster::election::{Activity, SYNCS_OF_SILENCE};
 use muster_cluster::swim::MemberState;
-use muster_ring::Layout;
+use muster_ring_core::Layout;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
@@ -17,11 +17,11 @@ use uuid::Uuid;
 
 use super::full_disks::FullDisks;
 use super::leadership::{Contact, Leadership};
-use super::membership::{Configuration, rules, settings};
+use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::kv::ClusterVersion;
 use crate::members::roster::{Card, Entry, Roster};
+use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
 
 /// 5 s: several times what gossip takes after a start to hear of every live member.

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::{LogId, TypeConfig, Vote};
-use crate::kv::{AccessError, Author, Outcome, Write};
+use crate::model::{AccessError, Author, Outcome, Write};
 use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 

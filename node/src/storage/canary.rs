@@ -14,7 +14,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 #[cfg(any(test, not(simulated)))]
-use std::time::{Duration, Instant};
+use std::time::Duration;
+#[cfg(any(test, not(simulated)))]
+use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;

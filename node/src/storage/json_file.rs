@@ -4,7 +4,9 @@
 //! A new version is written to another file, synced, and renamed. A crash leaves the old version or the new one.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{
+    Write, {self},
+};
 use std::path::Path;
 
 use serde::Serialize;

@@ -31,6 +31,7 @@ use uuid::Uuid;
 
 mod canary;
 mod disk;
+pub(crate) mod disk_reads;
 pub(crate) mod json_file;
 pub mod log;
 mod position;

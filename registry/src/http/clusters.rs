@@ -2,7 +2,7 @@
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
-use muster_client::api::registry::{Clusters, Forgotten, Founding, check_name};
+use muster_api::registry::{Clusters, Forgotten, Founding, check_name};
 use serde::Deserialize;
 use uuid::Uuid;
 

@@ -5,8 +5,8 @@ use std::fmt;
 use actix_web::error::{JsonPayloadError, PayloadError, QueryPayloadError};
 use actix_web::http::{Method, StatusCode, header};
 use actix_web::{HttpResponse, HttpResponseBuilder, ResponseError};
-use muster_client::api::registry::{FoundingConflict, Standing};
-use muster_client::api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+use muster_api::registry::{FoundingConflict, Standing};
+use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_listener::{IoCause, TooMuchUnread};
 
 use super::MAX_BODY;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use actix_web::{HttpResponse, web};
-use muster_client::api::health::{Check, Health};
+use muster_api::health::{Check, Health};
 
 use super::NoQuery;
 use crate::registry::Registry;

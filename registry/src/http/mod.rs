@@ -5,9 +5,10 @@ mod error;
 mod health;
 mod nodes;
 
-use actix_web::http::header::{self, HeaderValue};
+use actix_web::http::header::{
+    HeaderValue, {self},
+};
 use actix_web::{HttpRequest, HttpResponse, Route, guard, web};
-
 pub use error::Refusal;
 
 /// 16 KiB: a registration with the longest names is under 2 KiB.

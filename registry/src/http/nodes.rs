@@ -1,7 +1,7 @@
 //! `/nodes` and `/seeds`.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use muster_client::api::registry::{Forgotten, Registered, Registration, Seeds, check_name};
+use muster_api::registry::{Forgotten, Registered, Registration, Seeds, check_name};
 use muster_listener::Outgoing;
 use serde::Deserialize;
 use uuid::Uuid;

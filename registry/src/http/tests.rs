@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use actix_web::{App, HttpServer, web};
-use muster_client::api::registry::{FoundingConflict, Nodes, Registered};
-use muster_client::api::{ErrorBody, ErrorCode};
+use muster_api::registry::{FoundingConflict, Nodes, Registered};
+use muster_api::{ErrorBody, ErrorCode};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

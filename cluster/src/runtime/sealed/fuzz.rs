@@ -1,6 +1,7 @@
 //! The entry points of the fuzzers for encrypted streams.
 
-use std::{sync::LazyLock, task::Waker};
+use std::sync::LazyLock;
+use std::task::Waker;
 
 use snow::StatelessTransportState;
 

@@ -141,7 +141,8 @@ mod history {
     use uuid::Uuid;
 
     use super::*;
-    use crate::swim::{Event, Member, MemberState, wire::VERSIONS};
+    use crate::swim::wire::VERSIONS;
+    use crate::swim::{Event, Member, MemberState};
 
     pub(super) fn id(number: u128) -> Uuid {
         Uuid::from_u128(number)

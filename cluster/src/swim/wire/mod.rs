@@ -20,7 +20,6 @@ pub(super) use message::{
     ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, DIGEST_SINCE, Message, NACK_SINCE, PROBE_LEN, SHORTEST_STATEMENT,
     Statement,
 };
-
 pub use preface::{Answer, Preface, PrefaceError, Refusal, StreamKind};
 
 /// The protocol versions that this build speaks. Version 2 added message types. Version 3 added checksums to streams

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_client::api::users::{Access, ROOT, Space};
-use muster_etcd::messages::{
-    self as pb, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Done, Empty, NameRequest,
-    PermissionType, RoleGetResponse, RoleRequest, RolesResponse, UsersResponse,
+use muster_api::users::{Access, ROOT, Space};
+use muster_etcd_wire::messages::{
+    AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Done, Empty, NameRequest, PermissionType,
+    RoleGetResponse, RoleRequest, RolesResponse, UsersResponse, {self as pb},
 };
-use muster_etcd::{Method, Status};
+use muster_etcd_wire::{Method, Status};
 
 use super::Call;
 use super::range::keys;
 use crate::api::gate::Level;
 use crate::api::login;
-use crate::kv::Keys;
-use crate::kv::keys::Span;
-use crate::kv::users::{Permission, Secrets, UserChange};
+use crate::model::Keys;
+use crate::model::keys::Span;
+use crate::model::users::{Permission, Secrets, UserChange};
 
 /// A token lives for an hour, which leaves room for clocks that differ. After that it lives while it is used.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);

@@ -5,18 +5,20 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use muster_client::api::cluster::{self, MemberState, Role};
-use muster_etcd::messages::{
+use muster_api::cluster::{
+    MemberState, Role, {self},
+};
+use muster_etcd_wire::messages::{
     Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
     HashRequest, HashResponse, HealthRequest, HealthResponse, Member, MemberListRequest, MemberRequest,
     MembersResponse, MoveLeaderRequest, ServingStatus, SnapshotResponse, StatusResponse,
 };
-use muster_etcd::{Code, Status};
+use muster_etcd_wire::{Code, Status};
 use tokio::time::{Instant, sleep};
 
 use super::{Call, Reply, VERSION, short};
 use crate::api::gate::Level;
-use crate::kv::{Freshness, Keys, ReadError};
+use crate::model::{Freshness, Keys, ReadError};
 use crate::storage::state::Reader;
 
 /// The answer to `MemberAdd` and `MemberUpdate`.

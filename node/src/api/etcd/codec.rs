@@ -1,9 +1,11 @@
 //! The two encodings of messages.
 
 use bytes::Bytes;
-use muster_etcd::json::{self, Json};
-use muster_etcd::messages::{Event, KeyValue, RangeResponse, WatchResponse};
-use muster_etcd::{Code, Message, Status, grpc};
+use muster_etcd_wire::json::{
+    Json, {self},
+};
+use muster_etcd_wire::messages::{Event, KeyValue, RangeResponse, WatchResponse};
+use muster_etcd_wire::{Code, Message, Status, grpc};
 
 /// The encoding of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

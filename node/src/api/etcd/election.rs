@@ -1,20 +1,21 @@
-//! The services `Lock` and `Election`. Both are [locks](crate::kv::LockName), and the holder of the lock is the leader.
+//! The services `Lock` and `Election`. Both are [locks](crate::service::lock::LockName), and the holder of the lock is the leader.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use muster_client::api::users::{Access, Space};
-use muster_etcd::messages::{
+use muster_api::users::{Access, Space};
+use muster_etcd_wire::messages::{
     CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
     LeaderRequest, LeaderResponse, LockResponse, ProclaimRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
     TxnRequest, TxnResponse, UnlockRequest, prefix_end,
 };
-use muster_etcd::{Code, Status};
+use muster_etcd_wire::{Code, Status};
 use tokio::time::timeout;
 
 use super::{Call, LONGEST_WAIT, Reply, kv, lease, range};
-use crate::kv::{Freshness, Holder, Keys, LockLease, LockName, LockRequest};
+use crate::model::{Freshness, Keys};
+use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
 
 /// A client without a lease gets one of a minute, as in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);

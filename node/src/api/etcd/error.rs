@@ -1,14 +1,14 @@
 //! Gives each error the code and the text that etcd's clients know.
 
-use muster_etcd::{Code, Status};
+use muster_etcd_wire::{Code, Status};
 
-use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
 use crate::api::gate::Denial;
-use crate::kv::service::STOPPING;
-use crate::kv::txn::TxnError;
-use crate::kv::users::UserError;
-use crate::kv::{AccessError, ReadError, Rejection, WriteError};
+use crate::model::txn::TxnError;
+use crate::model::users::UserError;
+use crate::model::{AccessError, ReadError, Rejection, WriteError};
+use crate::service::admin::AdminError;
+use crate::service::kv::STOPPING;
 
 pub(in crate::api) fn unknown_method(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))

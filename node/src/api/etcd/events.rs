@@ -6,14 +6,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_etcd::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchResponse};
-use muster_etcd::{Code, Status};
+use muster_etcd_wire::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchResponse};
+use muster_etcd_wire::{Code, Status};
 use muster_listener::{Outgoing, Share};
 
 use super::range::key_value;
 use super::{Call, Codec};
-use crate::kv::watch::Watcher;
-use crate::kv::{self, ReadError};
+use crate::model::{
+    ReadError, {self},
+};
+use crate::service::watch::Watcher;
 use crate::storage::state::Hold;
 
 /// The memory that a waiting event takes in addition to its encoding.
@@ -164,7 +166,7 @@ impl LargeRevision {
 
 impl Options {
     /// Encodes the events that pass the filters.
-    fn encode(self, call: &Call, events: &[Arc<kv::Event>]) -> impl Iterator<Item = (u64, Bytes)> {
+    fn encode(self, call: &Call, events: &[Arc<model::Event>]) -> impl Iterator<Item = (u64, Bytes)> {
         let wanted = events.iter().filter(move |event| if event.current.is_some() { self.puts } else { self.deletes });
         wanted.map(move |event| {
             let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
@@ -178,7 +180,7 @@ fn unshared_memory(events: &[(u64, Bytes)]) -> usize {
 }
 
 /// An event as a response carries it. All watches with the same codec share it.
-fn encoded(call: &Call, event: &kv::Event, previous: bool) -> Bytes {
+fn encoded(call: &Call, event: &model::Event, previous: bool) -> Bytes {
     let forms = match call.codec {
         Codec::Grpc => &event.as_protobuf,
         Codec::Json => &event.as_json,
@@ -187,7 +189,7 @@ fn encoded(call: &Call, event: &kv::Event, previous: bool) -> Bytes {
     forms[usize::from(previous)].get_or_init(encode).clone()
 }
 
-fn message(event: &kv::Event, previous: bool) -> Event {
+fn message(event: &model::Event, previous: bool) -> Event {
     let key = event.key.clone();
     let (kind, kv) = match event.current.clone() {
         Some(current) => (EventType::PUT, key_value(key, current)),

@@ -1,16 +1,20 @@
 //! The fuzz targets for requests of etcd's API, and for passwords and tokens; see `crate::fuzz`.
 
 use bytes::Bytes;
-use muster_etcd::grpc::{self, Deframer};
-use muster_etcd::json::Json;
-use muster_etcd::messages::{
+use muster_etcd_wire::grpc::{
+    Deframer, {self},
+};
+use muster_etcd_wire::json::Json;
+use muster_etcd_wire::messages::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RoleGrantPermissionRequest, TxnRequest, WatchRequest,
 };
 
 use super::{Codec, kv, permission};
-use crate::api::login::{self, Logins};
+use crate::api::login::{
+    Logins, {self},
+};
 use crate::api::state::WriteLimits;
-use crate::kv::users::{Secrets, UserChange, Users};
+use crate::model::users::{Secrets, UserChange, Users};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

@@ -12,8 +12,10 @@ use h2::{RecvStream, SendStream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use muster_etcd::grpc::{self, Inbox};
-use muster_etcd::{Code, Method, Status};
+use muster_etcd_wire::grpc::{
+    Inbox, {self},
+};
+use muster_etcd_wire::{Code, Method, Status};
 use muster_listener::{Grpc, Peer, Remote, unless_reset};
 use tokio::time::{sleep, timeout};
 

@@ -4,18 +4,18 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_client::api::txn::Relation;
-use muster_etcd::Status;
-use muster_etcd::messages::{
-    self as pb, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Done, Header,
-    PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+use muster_api::txn::Relation;
+use muster_etcd_wire::Status;
+use muster_etcd_wire::messages::{
+    CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Done, Header, PutRequest,
+    PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, {self as pb},
 };
 use tokio::time::Instant;
 
 use super::range::{MOST_AT_ONCE, Query, keys};
 use super::{Call, lease};
 use crate::api::state::WriteLimits;
-use crate::kv::{
+use crate::model::{
     AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
     Txn, WriteError,
 };
@@ -81,7 +81,7 @@ pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<D
     }
 }
 
-pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::kv::Written, Status> {
+pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::model::Written, Status> {
     call.app.gate.allow_operation(&call.caller, &operation, call.timeout).await?;
     Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
 }
@@ -201,7 +201,7 @@ fn checked_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status>
 
 fn compare(compare: pb::Compare) -> Result<Compare, Status> {
     let keys = keys(&compare.key, &compare.range_end)?;
-    let invalid = || Status::new(muster_etcd::Code::InvalidArgument, "a compare has an unknown result or target");
+    let invalid = || Status::new(muster_etcd_wire::Code::InvalidArgument, "a compare has an unknown result or target");
     let relation = match compare.result {
         CompareResult::EQUAL => Relation::Equal,
         CompareResult::GREATER => Relation::Greater,

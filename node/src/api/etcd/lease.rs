@@ -4,16 +4,16 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
-use muster_client::api::users::Access;
-use muster_etcd::Status;
-use muster_etcd::messages::{
+use muster_api::users::Access;
+use muster_etcd_wire::Status;
+use muster_etcd_wire::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Call, LONGEST_WAIT, Messages, Reply, kv};
-use crate::kv::{LeaseId, Operation, ReadError, Rejection};
+use crate::model::{LeaseId, Operation, ReadError, Rejection};
 
 /// The limits of etcd, in seconds.
 const SHORTEST_TTL: i64 = 2;

@@ -26,24 +26,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+pub(crate) use auth::permission;
 use bytes::Bytes;
+pub(super) use codec::Codec;
+pub(super) use error::unknown_method;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use muster_etcd::messages::{Done, Header};
-use muster_etcd::{Code, Message, Method, Status};
+use muster_etcd_wire::messages::{Done, Header};
+use muster_etcd_wire::{Code, Message, Method, Status};
 use muster_listener::{Budget, Parts, Peer};
+pub(crate) use range::versioned;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-pub(crate) use auth::permission;
-pub(super) use codec::Codec;
-pub(super) use error::unknown_method;
-pub(crate) use range::versioned;
-
 use super::AppState;
 use super::gate::{Caller, Level};
-use crate::kv::Freshness;
 use crate::metrics::{Kind, Text, Times};
+use crate::model::Freshness;
 
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
 pub(super) const VERSION: &str = "3.6.0";

@@ -14,15 +14,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, future, stream};
-use muster_client::api::key::MAX_STORED_KEY;
-use muster_etcd::messages::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget};
-use muster_etcd::{Code, Status};
+use muster_api::key::MAX_STORED_KEY;
+use muster_etcd_wire::messages::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget};
+use muster_etcd_wire::{Code, Status};
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::{Call, Reply};
-use crate::kv::keys::Span;
-use crate::kv::{Freshness, Keys, LeaseId, ReadError, Versioned};
+use crate::model::keys::Span;
+use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
 use crate::storage::state::{Hold, Moment, Reader};
 
 /// 2 MiB: a longer response is sent in pieces of this size.

@@ -1,4 +1,4 @@
-//! The service `Watch`: one stream with any number of [watches](crate::kv::watch).
+//! The service `Watch`: one stream with any number of [watches](crate::service::watch).
 //!
 //! - Responses to create requests come in the order of the requests, and before the events of their watch.
 //! - All events of a revision are in one response, or in fragments with no other response between them.
@@ -12,18 +12,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
-use muster_etcd::Status;
-use muster_etcd::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
+use futures_util::stream::{
+    AbortHandle, Abortable, LocalBoxStream, SelectAll, {self},
+};
+use muster_etcd_wire::Status;
+use muster_etcd_wire::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use muster_listener::{Parts, Share};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::events::{Batch, LargeRevision, Source};
 use super::range::keys;
 use super::{Call, LONGEST_WAIT, Messages, Reply};
-use crate::kv::keys::Span;
-use crate::kv::watch::WatchGroup;
-use crate::kv::{Freshness, Keys, ReadError, Rejection};
+use crate::model::keys::Span;
+use crate::model::{Freshness, Keys, ReadError, Rejection};
+use crate::service::watch::WatchGroup;
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
 const PROGRESS: Duration = Duration::from_secs(5);

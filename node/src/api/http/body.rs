@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use actix_web::HttpRequest;
-use actix_web::http::header::{self, HeaderMap};
+use actix_web::http::header::{
+    HeaderMap, {self},
+};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -135,10 +137,9 @@ fn broken(error: actix_web::error::PayloadError) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use actix_web::FromRequest;
-    use actix_web::dev;
     use actix_web::error::PayloadError;
     use actix_web::test::TestRequest;
+    use actix_web::{FromRequest, dev};
     use futures_util::stream;
 
     use super::*;

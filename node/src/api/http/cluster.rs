@@ -6,7 +6,7 @@ use std::time::Duration;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::StreamExt;
-use muster_client::api::cluster::{ConfigValue, Revision, Transfer};
+use muster_api::cluster::{ConfigValue, Revision, Transfer};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 

@@ -5,10 +5,10 @@
 //! there. A tag without a revision matches nothing. A header that is not a list of tags is refused.
 
 use actix_web::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
-use muster_client::api::header::tag_revision;
+use muster_api::header::tag_revision;
 
 use super::error::ApiError;
-use crate::kv::Condition;
+use crate::model::Condition;
 
 /// 64, because the tags of a condition are replicated.
 const MAX_TAGS: usize = 64;
@@ -148,8 +148,9 @@ fn one_tag(text: &[u8]) -> Option<(&str, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use actix_web::http::header::HeaderValue;
+
+    use super::*;
 
     fn if_match(lines: &[&str]) -> Result<Condition, ApiError> {
         let mut headers = HeaderMap::new();

@@ -4,20 +4,22 @@
 
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
-use actix_web::http::header::{self, HeaderValue};
+use actix_web::http::header::{
+    HeaderValue, {self},
+};
 use log::error;
-use muster_client::api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
-use muster_client::api::key::KeyError;
-use muster_client::api::quantity::Size;
+use muster_api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+use muster_api::key::KeyError;
+use muster_api::quantity::Size;
 use muster_listener::{TooManyStreams, TooMuchUnread};
 
 use super::answer;
-use crate::api::admin::AdminError;
 use crate::api::admission::Overloaded;
 use crate::api::gate::Denial;
-use crate::kv::users::UserError;
-use crate::kv::{AccessError, ReadError, Rejection, WriteError};
-use crate::ring::RingError;
+use crate::model::users::UserError;
+use crate::model::{AccessError, ReadError, Rejection, WriteError};
+use crate::service::admin::AdminError;
+use crate::service::ring::RingError;
 
 /// One second: an election takes less, and so does a full queue.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");

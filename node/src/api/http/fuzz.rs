@@ -1,11 +1,13 @@
 //! The fuzz targets for queries, headers and bodies of requests; see `crate::fuzz`.
 
-use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::http::header::{
+    HeaderMap, HeaderName, HeaderValue, {self},
+};
 
 use super::query::Query;
 use super::{Route, condition, idempotency, txn};
 use crate::api::state::WriteLimits;
-use crate::kv::{Condition, Operation};
+use crate::model::{Condition, Operation};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

@@ -8,14 +8,16 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use muster_etcd::{Code, Method, Status, grpc};
+use muster_etcd_wire::{Code, Method, Status, grpc};
 use muster_listener::Outgoing;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::{answer, body, unless_left};
 use crate::api::AppState;
-use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
+use crate::api::etcd::{
+    Codec, Head, Reply, Requests, VERSION, {self},
+};
 
 /// `GET /version`.
 pub(super) fn version() -> HttpResponse {

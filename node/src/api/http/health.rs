@@ -12,13 +12,13 @@ use std::sync::atomic::Ordering;
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse};
-use muster_client::api::health::{Check, Health};
+use muster_api::health::{Check, Health};
 
 use super::error::ApiError;
 use super::query::Query;
 use super::{Route, answer};
 use crate::api::AppState;
-use crate::api::admin::AdminError;
+use crate::service::admin::AdminError;
 
 /// Checks by name.
 type Checks = BTreeMap<String, Check>;

@@ -4,12 +4,12 @@
 
 use actix_web::http::header::{HeaderMap, HeaderName};
 use crc32fast::Hasher;
-use muster_client::api::header::{IDEMPOTENCY_KEY, MAX_IDEMPOTENCY_KEY};
-use muster_client::api::session::{PARAMETER, WriteId, WriteIdError};
+use muster_api::header::{IDEMPOTENCY_KEY, MAX_IDEMPOTENCY_KEY};
+use muster_api::session::{PARAMETER, WriteId, WriteIdError};
 
 use super::error::ApiError;
 use super::query::Query;
-use crate::kv::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryMark};
+use crate::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryMark};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 /// Every node keeps the outcomes of writes that are not settled in memory. A client with 65,536 of them has a defect.
@@ -102,8 +102,9 @@ fn describe(condition: &Condition) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use actix_web::http::header::HeaderValue;
+
+    use super::*;
 
     fn put(key: &'static str, value: &'static str, condition: Condition) -> Operation {
         Operation::Put(Put::new(key, value), condition)

@@ -3,24 +3,28 @@
 use std::time::Duration;
 
 use actix_web::http::StatusCode;
-use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::http::header::{
+    HeaderMap, HeaderName, HeaderValue, {self},
+};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use muster_client::api::Key;
-use muster_client::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
-use muster_client::api::session::WriteId;
-use muster_client::api::users::{Access, Space};
-use muster_client::api::watch::History;
+use muster_api::Key;
+use muster_api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use muster_api::session::WriteId;
+use muster_api::users::{Access, Space};
+use muster_api::watch::History;
 use tokio::time::Instant;
 
-use super::condition::{self, OfRead, Verdict};
+use super::condition::{
+    OfRead, Verdict, {self},
+};
 use super::error::ApiError;
 use super::query::Query;
 use super::{answer, body, caller, idempotency, lease};
 use crate::api::AppState;
 use crate::api::admission::Aside;
 use crate::api::gate::Level;
-use crate::kv::{
+use crate::model::{
     Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, Rejection, RetryMark, Versioned, WriteError, Written,
 };
 

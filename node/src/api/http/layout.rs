@@ -6,20 +6,20 @@ use std::time::Duration;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::join_all;
-use muster_client::api::Key;
-use muster_client::api::error::ErrorCode;
-use muster_client::api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
-use muster_client::api::users::{Access, Space};
-use muster_ring::record::milliseconds;
-use muster_ring::{Layout, NodeNumber, Record};
+use muster_api::Key;
+use muster_api::error::ErrorCode;
+use muster_api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
+use muster_api::users::{Access, Space};
+use muster_ring_core::record::milliseconds;
+use muster_ring_core::{Layout, NodeNumber, Record};
 
 use super::error::ApiError;
 use super::query::{Query, bad};
 use super::{answer, caller, cluster};
 use crate::api::AppState;
-use crate::kv::Keys;
 use crate::metrics::Text;
-use crate::ring::RingError;
+use crate::model::Keys;
+use crate::service::ring::RingError;
 
 /// `GET` and `HEAD /cluster/ring`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
@@ -107,7 +107,7 @@ async fn overview(app: &AppState) -> Result<Ring, RingError> {
     let is_alive = |node| app.ring.live_id(&layout, node).is_some();
     let spares: Vec<Option<usize>> = layout.slots.iter().map(|slot| slot.spare(is_alive)).collect();
     let target = layout.target();
-    let will_move = |(slot, target): &(&muster_ring::Slot, &Vec<NodeNumber>)| {
+    let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
         slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
     };
     let owned = count(layout.slots.iter().flat_map(|slot| slot.owners.iter().copied()));

@@ -4,19 +4,26 @@ use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use muster_client::api::key::MAX_KEY;
-use muster_client::api::kv::{DeleteAnswer, MAX_PAGE, Value};
-use muster_client::api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
-use muster_client::api::quantity::Span;
-use muster_client::api::users::{Access, Space};
-use muster_client::api::{ErrorCode, Key};
+use muster_api::key::MAX_KEY;
+use muster_api::kv::{DeleteAnswer, MAX_PAGE, Value};
+use muster_api::lease::{
+    Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked, {self},
+};
+use muster_api::quantity::Span;
+use muster_api::users::{Access, Space};
+use muster_api::{ErrorCode, Key};
 
 use super::error::ApiError;
-use super::kv::{self, Options};
-use super::query::{self, Query};
+use super::kv::{
+    Options, {self},
+};
+use super::query::{
+    Query, {self},
+};
 use super::{answer, body, caller, idempotency, txn, unless_left};
 use crate::api::AppState;
-use crate::kv::{Holder, Keys, LeaseId, Lifetime, LockLease, LockName, LockRequest, Operation, Written};
+use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
+use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
 
 /// `POST /leases`.
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {

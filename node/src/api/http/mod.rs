@@ -37,14 +37,13 @@ use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
-
 use error::ApiError;
 pub(super) use metrics::Metrics;
 use query::Query;
 
 use super::AppState;
 use super::gate::{Caller, Level};
-use crate::kv::ReadError;
+use crate::model::ReadError;
 
 /// The calls, in the order of [`ROUTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

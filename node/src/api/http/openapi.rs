@@ -1,6 +1,6 @@
 //! `/openapi.json`: the description of the client port, written by hand in `node/openapi.json`.
 //!
-//! Generating it would add an OpenAPI library to `client/src/api`, which describes the types. The tests below compare
+//! Generating it would add an OpenAPI library to `lib/api/src`, which describes the types. The tests below compare
 //! the description with the routing table, the error codes and the types.
 
 use actix_web::HttpResponse;
@@ -25,9 +25,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::Duration;
 
-    use muster_client::api::error::ErrorCode;
-    use muster_client::api::quantity::Span;
-    use muster_client::api::{cluster, error, health, kv, lease, ring, txn, watch};
+    use muster_api::error::ErrorCode;
+    use muster_api::quantity::Span;
+    use muster_api::{cluster, error, health, kv, lease, ring, txn, watch};
     use serde_json::{Value, json};
 
     use super::super::ROUTES;

@@ -5,14 +5,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use actix_web::HttpRequest;
-use muster_client::api::Key;
-use muster_client::api::key::{MAX_KEY, MAX_STORED_KEY};
-use muster_client::api::kv::{DEFAULT_PAGE, MAX_PAGE};
-use muster_client::api::quantity::Span;
+use muster_api::Key;
+use muster_api::key::{MAX_KEY, MAX_STORED_KEY};
+use muster_api::kv::{DEFAULT_PAGE, MAX_PAGE};
+use muster_api::quantity::Span;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
-use crate::kv::Freshness;
+use crate::model::Freshness;
 
 /// Used when a request has no `timeout`: longer than any election.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,20 +3,21 @@
 use std::time::Duration;
 
 use actix_web::http::StatusCode;
-use actix_web::http::header::{self, Accept, Header as _, HeaderMap, HeaderName, HeaderValue, Quality};
+use actix_web::http::header::{
+    Accept, Header as _, HeaderMap, HeaderName, HeaderValue, Quality, {self},
+};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use muster_client::api::Key;
-use muster_client::api::error::ErrorCode;
-use muster_client::api::header as muster;
-use muster_client::api::ring::{RingKeys, RingWritten, Sibling, Siblings};
-use muster_client::api::users::{Access, Space};
+use muster_api::error::ErrorCode;
+use muster_api::ring::{RingKeys, RingWritten, Sibling, Siblings};
+use muster_api::users::{Access, Space};
+use muster_api::{Key, header as muster};
 use muster_cluster::world;
-use muster_ring::quorum::Consistency;
-use muster_ring::{Version, VersionVector};
+use muster_ring_core::quorum::Consistency;
+use muster_ring_core::{Version, VersionVector};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -25,7 +26,7 @@ use super::kv::{content_type, value_headers};
 use super::query::{Query, bad};
 use super::{answer, body, idempotency};
 use crate::api::AppState;
-use crate::ring::{COPIES, Change, Found, Keys, RingRequest};
+use crate::service::ring::{COPIES, Change, Found, Keys, RingRequest};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -113,7 +114,7 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     let mut query = Query::parse(request.query_string())?;
     let limit = query.page()?;
     let prefix: Bytes = query.ring_key("prefix")?.unwrap_or_default().into();
-    let wanted = || crate::kv::Keys::Prefix(prefix.clone());
+    let wanted = || crate::model::Keys::Prefix(prefix.clone());
     let allow = || app.gate.allow_keys(&super::caller(request), Access::Read, Space::Ring, wanted);
     allow()?;
     let after = query.ring_key("start_after")?.map(Bytes::from);
@@ -129,7 +130,8 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
 /// The key of a path, if the client may use it.
 fn allowed(app: &AppState, request: &HttpRequest, raw_key: &str, access: Access) -> Result<String, ApiError> {
     let key = Key::from_path(raw_key)?;
-    app.gate.allow_keys(&super::caller(request), access, Space::Ring, || crate::kv::Keys::One(key.clone().into()))?;
+    app.gate
+        .allow_keys(&super::caller(request), access, Space::Ring, || crate::model::Keys::One(key.clone().into()))?;
     Ok(key.to_str()?.to_owned())
 }
 
@@ -258,7 +260,7 @@ fn refuse_conditions(request: &HttpRequest) -> Result<(), ApiError> {
 mod tests {
     use actix_web::body::MessageBody;
     use actix_web::test::TestRequest;
-    use muster_ring::{Actor, Dot};
+    use muster_ring_core::{Actor, Dot};
 
     use super::*;
 

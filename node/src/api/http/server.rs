@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
-use actix_web::web::{self, Payload, ServiceConfig};
+use actix_web::web::{
+    Payload, ServiceConfig, {self},
+};
 use muster_listener::{Limits, Site};
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
@@ -115,7 +117,7 @@ impl Running {
     /// Closes the socket and idle connections, and gives requests in flight two seconds to end. When this returns, no
     /// thread of the server keeps the data dir open.
     ///
-    /// Call [`Keyspace::stop_waiting`](crate::kv::service::Keyspace::stop_waiting) before, so that none of them waits
+    /// Call [`Keyspace::stop_waiting`](crate::service::kv::Keyspace::stop_waiting) before, so that none of them waits
     /// longer.
     pub(crate) async fn stop(self) {
         let Self { app, handle, task, mut released } = self;

@@ -5,16 +5,20 @@ use std::sync::Arc;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
-use muster_client::api::Key;
-use muster_client::api::kv::Value;
-use muster_client::api::txn::{self as json, OperationResult, Relation, TxnAnswer};
+use muster_api::Key;
+use muster_api::kv::Value;
+use muster_api::txn::{
+    OperationResult, Relation, TxnAnswer, {self as json},
+};
 
 use super::error::ApiError;
-use super::kv::{self, Options};
+use super::kv::{
+    Options, {self},
+};
 use super::{answer, body, caller, lease, query};
 use crate::api::AppState;
 use crate::api::state::WriteLimits;
-use crate::kv::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
+use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
 /// `POST /txn`.
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {

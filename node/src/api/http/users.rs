@@ -4,17 +4,21 @@ use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use muster_client::api::quantity::Span;
-use muster_client::api::users::{self as json, Change, ROOT, Scope, Token, TokenRequest};
-use muster_client::api::{ErrorCode, Key};
+use muster_api::quantity::Span;
+use muster_api::users::{
+    Change, ROOT, Scope, Token, TokenRequest, {self as json},
+};
+use muster_api::{ErrorCode, Key};
 
 use super::error::ApiError;
-use super::query::{self, Query};
+use super::query::{
+    Query, {self},
+};
 use super::{answer, body, caller};
 use crate::api::AppState;
 use crate::api::gate::Level;
-use crate::kv::Keys;
-use crate::kv::users::{Permission, Secrets, UserChange};
+use crate::model::Keys;
+use crate::model::users::{Permission, Secrets, UserChange};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const LONGEST_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);

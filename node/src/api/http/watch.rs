@@ -20,19 +20,23 @@ use actix_web::http::{StatusCode, header};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use muster_client::api::watch::{self as json, Events, Progress};
-use muster_client::api::{ErrorCode, Key};
+use muster_api::watch::{
+    Events, Progress, {self as json},
+};
+use muster_api::{ErrorCode, Key};
 use muster_listener::{Parts, Remote};
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::ApiError;
-use super::query::{self, Query};
+use super::query::{
+    Query, {self},
+};
 use super::{answer, caller, kv};
 use crate::api::AppState;
 use crate::api::gate::Caller;
-use crate::kv::watch::Watcher;
-use crate::kv::{Event, Keys, ReadError, Rejection};
+use crate::model::{Event, Keys, ReadError, Rejection};
+use crate::service::watch::Watcher;
 
 /// 10 s: proxies close a connection that is silent for a minute, and some for half of that.
 const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);

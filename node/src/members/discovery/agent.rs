@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use log::{debug, info, warn};
+use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
-use muster_client::api::registry::{Registration, Seed};
 use muster_client::http::{Credentials, Registry};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::pace::Pace;
 use super::standing::{Said, Standing, Word, weigh};
-use crate::route;
+use crate::members::route;
 
 /// The latest answers of all registries together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -10,7 +10,9 @@
 use std::time::Duration;
 
 use log::{info, warn};
-use muster_client::api::registry::{self, Founding};
+use muster_api::registry::{
+    Founding, {self},
+};
 use muster_client::http::{Recorded, Registry};
 use uuid::Uuid;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_client::api::registry::Registered;
+use muster_api::registry::Registered;
 use uuid::Uuid;
 
 /// The latest word of one registry.
@@ -91,8 +91,9 @@ pub(super) fn weigh(registries: &[Said]) -> Standing {
 
 #[cfg(test)]
 mod tests {
+    use muster_api::registry::Seed;
+
     use super::*;
-    use muster_client::api::registry::Seed;
 
     fn id(n: u128) -> Uuid {
         Uuid::from_u128(n)

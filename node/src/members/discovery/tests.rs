@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use muster_client::api::registry::{Founding, Registration};
+use muster_api::registry::{Founding, Registration};
 use muster_client::http::{Recorded, Registry};
 use muster_registry::flags::Flags;
 use muster_registry::startup::{Serving, StartError};

@@ -10,9 +10,11 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::rules::{self, CAUGHT_UP, Change, Life, View};
-use super::settings;
+use super::rules::{
+    CAUGHT_UP, Change, Life, View, {self},
+};
 use crate::members::roster::Roster;
+use crate::model::settings;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, Call, Calls};

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 pub(super) mod controller;
 pub(super) mod rules;
-pub mod settings;
 
 /// The replicated configuration, by name.
 pub(crate) type Configuration = Arc<BTreeMap<String, String>>;

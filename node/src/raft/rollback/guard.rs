@@ -311,7 +311,7 @@ impl Guard {
         join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Asks nodes of other clusters whether their cluster replaced this one. After a [recovery](crate::recovery) from
+    /// Asks nodes of other clusters whether their cluster replaced this one. After a [recovery](crate::startup::recovery) from
     /// one disk, the nodes that were given up may return, and must not go on beside the new cluster. One answer is
     /// enough: it costs a vote until the next restart, and no data.
     async fn ask_strangers(&self, strangers: &mut Strangers) {

@@ -21,11 +21,14 @@ mod memory;
 mod objection;
 mod verdict;
 
-pub use self::core::Eligibility;
 pub use guard::Guard;
 pub(super) use guard::{Context, held};
-pub(super) use memory::{Mark, Memory};
 #[cfg(test)]
-pub(super) use memory::{a_file, take_any};
+pub(super) use memory::a_file;
+#[cfg(test)]
+pub(super) use memory::take_any;
+pub(super) use memory::{Mark, Memory};
 pub use objection::Objection;
 pub use verdict::{Others, Registries};
+
+pub use self::core::Eligibility;

@@ -21,8 +21,12 @@ use super::super::{OpenError, Position};
 use super::control::Marks;
 use super::file::{LogFile, is_no_space};
 use super::index::Index;
-use super::record::{self, ALIGN, Brand, Kind};
-use super::segment::{self, Found, Header, START};
+use super::record::{
+    ALIGN, Brand, Kind, {self},
+};
+use super::segment::{
+    Found, Header, START, {self},
+};
 
 /// The content of the directory.
 #[derive(Debug)]

@@ -8,7 +8,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_cluster::world;
-use muster_cluster::world::disk::{self, Journal};
+use muster_cluster::world::disk::{
+    Journal, {self},
+};
 
 use super::Shared;
 use super::spares::Spares;

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::driver::{self, free_bytes};
+use super::driver::{
+    free_bytes, {self},
+};
 use super::file::{LogFile, sync_dir};
 use crate::storage::disk::{DiskMonitor, DiskSpace};
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use muster_cluster::world::spawn_blocking;
-use muster_ring::Record;
+use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{listed, tombstone};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use muster_ring::NodeNumber;
+use muster_ring_core::NodeNumber;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

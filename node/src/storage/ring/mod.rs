@@ -30,8 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use muster_cluster::world::spawn_blocking;
-use muster_ring::layout::LEAST_RANGES;
-use muster_ring::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
+use muster_ring_core::layout::LEAST_RANGES;
+use muster_ring_core::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OwnedMutexGuard, SetOnce, mpsc, oneshot};
@@ -48,8 +48,8 @@ use self::scanner::Scanner;
 use super::log::{Log, LogOptions};
 use super::state::{Cache, Engine, Generation, StateError};
 use super::{OpenError, StorageOptions};
-use crate::kv::ReadError;
-use crate::kv::disk_reads::{DiskReads, OnDisk};
+use crate::model::ReadError;
+use crate::storage::disk_reads::{DiskReads, OnDisk};
 
 /// Tombstones that are removed together.
 const TOGETHER: usize = 1024;

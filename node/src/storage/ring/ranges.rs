@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use muster_ring::{HashRange, Record};
+use muster_ring_core::{HashRange, Record};
 use parking_lot::MutexGuard;
 
 use super::rows::{LISTED, key_rows, listed};

@@ -1,7 +1,7 @@
 //! The rows of the engine: a key's record, and the second rows by which keys and tombstones are listed.
 
 use bytes::Bytes;
-use muster_ring::Record;
+use muster_ring_core::Record;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Hashes;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use muster_ring::{Actor, Write};
+use muster_ring_core::{Actor, Write};
 use uuid::Uuid;
 
 use super::*;

@@ -1,6 +1,8 @@
 //! Fuzz entry points for snapshots; see `crate::fuzz`.
 
-use super::frame::{self, Frame};
+use super::frame::{
+    Frame, {self},
+};
 
 /// One frame of a snapshot that a leader sends.
 pub(crate) fn snapshot(bytes: &[u8]) {

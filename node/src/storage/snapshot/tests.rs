@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::*;
-use crate::kv::{Keys, Operation, Put, Write};
+use crate::model::{Keys, Operation, Put, Write};
 use crate::storage::state::{Change, Entry, State};
 
 const CACHE: u64 = 1 << 20;

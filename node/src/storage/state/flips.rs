@@ -20,8 +20,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::tests::{entry, open, put};
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Envelope, Idempotency, Operation};
-use crate::kv::{Keys, ReadError};
+use crate::model::{ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, ReadError};
 use crate::storage::snapshot::SnapshotReader;
 
 /// The default number of bits for each file.

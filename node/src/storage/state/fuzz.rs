@@ -1,8 +1,7 @@
 //! Fuzz entry points for the rows of the state and the files of its engine; see `crate::fuzz`.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -10,10 +9,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::generation::Generation;
 use super::intact::{check, check_list};
 use super::record::{Record, records};
-use super::rows::{self, Applied, Head, Part};
+use super::rows::{
+    Applied, Head, Part, {self},
+};
 use super::tests::{entry, open, put};
 use crate::fuzz::same_again;
-use crate::kv::Outcome;
+use crate::model::Outcome;
 use crate::storage::{OpenError, Position};
 
 /// The key or the value of a row of any family.

@@ -11,7 +11,9 @@ use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
-use std::panic::{self, AssertUnwindSafe, catch_unwind};
+use std::panic::{
+    AssertUnwindSafe, catch_unwind, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,7 +10,7 @@ use super::apply::Applier;
 use super::event_log::SEGMENT;
 use super::record::records;
 use super::{Progress, State, StateError, publishable};
-use crate::kv::{Cursor, Event, Keys, ReadError, Rejection};
+use crate::model::{Cursor, Event, Keys, ReadError, Rejection};
 
 /// 128 KiB of the event log are read at a time. A watch whose client does not read keeps them in memory.
 const PIECE: usize = if cfg!(test) { 256 } else { 128 << 10 };

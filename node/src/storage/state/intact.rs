@@ -6,7 +6,9 @@
 //!   checksum. With one flipped bit that is 80 GiB, and the process ends.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 

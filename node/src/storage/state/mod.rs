@@ -17,16 +17,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_ring::Layout;
+use muster_ring_core::Layout;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, Format, OpenError, Position};
-use crate::backup::Item;
-use crate::kv::lessor::Lessor;
-use crate::kv::users::Users;
-use crate::kv::{ClusterVersion, Outcome, ReadError, Versioned, Write};
+use crate::model::backup::Item;
+use crate::model::lessor::Lessor;
+use crate::model::users::Users;
+use crate::model::{ClusterVersion, Outcome, ReadError, Versioned, Write};
 
 mod apply;
 mod cache;
@@ -121,6 +121,12 @@ pub struct Progress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct StateError(pub String);
+
+impl From<StateError> for ReadError {
+    fn from(error: StateError) -> Self {
+        Self::Storage(error.to_string())
+    }
+}
 
 /// An entry of the log, as the state applies it.
 #[derive(Debug, Clone, PartialEq, Eq)]

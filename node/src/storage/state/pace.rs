@@ -7,7 +7,9 @@
 //! The log's syncs wait for all that the disk has to write. A whole table of 64 MiB would hold them up for hundreds of
 //! milliseconds. On a busy disk a step takes longer, and so does the rest after it.
 
-use std::io::{self, ErrorKind};
+use std::io::{
+    ErrorKind, {self},
+};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};

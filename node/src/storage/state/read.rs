@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use muster_ring::Layout;
+use muster_ring_core::Layout;
 use serde::de::DeserializeOwned;
 
 use super::generation::Generation;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
+use super::rows::{
+    APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS, {self},
+};
 use super::{Snapshot, StateError};
-use crate::kv::LeaseId;
-use crate::kv::lessor::Lessor;
-use crate::kv::users::Users;
+use crate::model::LeaseId;
+use crate::model::lessor::Lessor;
+use crate::model::users::Users;
 
 /// One row as it is.
 pub(super) fn row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {

@@ -10,20 +10,24 @@
 //!
 //! So a read at an old revision takes one step for each change of the key since then.
 
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{
+    Break, Continue, {self},
+};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use muster_client::api::kv::MAX_PAGE_BYTES;
+use muster_api::kv::MAX_PAGE_BYTES;
 
 use super::engine::Snapshot;
 use super::generation::Generation;
 use super::read::ClusterRows;
 use super::record::Record;
-use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased};
+use super::rows::{
+    APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, {self},
+};
 use super::{Hold, StateError, read};
-use crate::backup::Item;
-use crate::kv::{
+use crate::model::backup::Item;
+use crate::model::{
     Compare, Keys, LeaseId, Page, PageQuery, Ran, ReadError, Rejection, Step, StepResult, Txn, TxnResult, Versioned,
 };
 

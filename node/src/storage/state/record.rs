@@ -17,7 +17,7 @@
 use bytes::Bytes;
 
 use super::rows;
-use crate::kv::{Cursor, Event};
+use crate::model::{Cursor, Event};
 use crate::storage::log::{u32_at, u64_at};
 
 const HEAD: usize = 33;

@@ -26,8 +26,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::kv::lessor::Timer;
-use crate::kv::{Keys, LeaseId, Rejection, Versioned};
+use crate::model::lessor::Timer;
+use crate::model::{Keys, LeaseId, Rejection, Versioned};
 use crate::storage::Position;
 
 /// The first byte of each family of rows.
@@ -243,7 +243,7 @@ pub(super) fn range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<V
 
 /// The row that sorts an idempotency key by the stamp of its write. The key is forgotten [`REMEMBERED_MS`] later.
 ///
-/// [`REMEMBERED_MS`]: crate::kv::memory::REMEMBERED_MS
+/// [`REMEMBERED_MS`]: crate::model::idempotency::REMEMBERED_MS
 pub(super) fn expiry_row(stamp_ms: u64, key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(9 + key.len());
     row.push(EXPIRY);

@@ -11,11 +11,13 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::generation::Generation;
-use super::rows::{self, SESSION};
+use super::rows::{
+    SESSION, {self},
+};
 use super::{REPLACE, StateError};
-use crate::kv::Outcome;
-use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::session::{Past, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::model::Outcome;
+use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::session::{Past, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
 use crate::uptime::Uptime;
 
 /// Writes of a row.
@@ -192,15 +194,15 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
-    use muster_client::api::session::{Session, Ticket};
+    use muster_api::session::{Session, Ticket};
     use proptest::prelude::*;
     use tempfile::TempDir;
 
     use super::super::tests::{crash, entry, open, put};
     use super::super::{Entry, State};
     use super::*;
-    use crate::kv::session::to_idempotency;
-    use crate::kv::{Command, Envelope, Write};
+    use crate::model::session::to_idempotency;
+    use crate::model::{Command, Envelope, Write};
 
     fn write(id: WriteId) -> Write {
         Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Marked(to_idempotency(id)) }

@@ -1,16 +1,18 @@
-//! Checks the [permissions](crate::kv::access) of a write, against the users and leases at its place in the log.
+//! Checks the [permissions](crate::model::access) of a write, against the users and leases at its place in the log.
 //!
 //! After a crash in the middle of a write, the check runs again and has the same result. A write that takes several
 //! batches changes no users, and attaches only keys that its author may write.
 
-use muster_client::api::users::{Access, Space};
+use muster_api::users::{Access, Space};
 
 use super::Applier;
-use crate::kv::access::Needs;
-use crate::kv::users::Users;
-use crate::kv::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Write};
+use crate::model::access::Needs;
+use crate::model::users::Users;
+use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Write};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{self, Leased};
+use crate::storage::state::rows::{
+    Leased, {self},
+};
 
 impl Applier<'_> {
     pub(super) fn apply_if_allowed(&mut self, write: &Write) -> Result<Outcome, StateError> {

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 
 use super::Applier;
-use crate::kv::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn, Versioned};
+use crate::model::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn, Versioned};
 use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
-use crate::storage::state::rows::{self, DELETED, Deletion, Head, KEY};
+use crate::storage::state::rows::{
+    DELETED, Deletion, Head, KEY, {self},
+};
 
 /// Rows that are read at a time.
 pub(super) const AT_ONCE: usize = 1024;

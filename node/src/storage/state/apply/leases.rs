@@ -1,4 +1,4 @@
-//! Grants and ends leases, and keeps track of their keys. The [lessor](crate::kv::lessor) decides when a lease is due.
+//! Grants and ends leases, and keeps track of their keys. The [lessor](crate::model::lessor) decides when a lease is due.
 
 use std::num::NonZeroU64;
 
@@ -7,9 +7,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::keys::AT_ONCE;
 use super::{Applier, encode};
-use crate::kv::{Keys, LeaseId, Outcome, Rejection};
+use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{self, Lease, Leased};
+use crate::storage::state::rows::{
+    Lease, Leased, {self},
+};
 
 impl Applier<'_> {
     pub(super) fn lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {
@@ -57,7 +59,7 @@ impl Applier<'_> {
         self.set(rows::lease_row(id), None);
     }
 
-    /// See [`ClusterOperation::Expire`](crate::kv::ClusterOperation::Expire).
+    /// See [`ClusterOperation::Expire`](crate::model::ClusterOperation::Expire).
     pub(super) fn expire(&mut self, term: u64, seen: u64, leases: &[LeaseId]) -> Result<(), StateError> {
         if term != self.position.term {
             return Ok(());

@@ -17,21 +17,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use muster_ring::Layout;
+use muster_ring_core::Layout;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::event_log::Start;
 use super::generation::Generation;
 use super::rows::{
-    self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
+    APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS, {self},
 };
 use super::sessions::Sessions;
 use super::{Change, Entry, State, StateError};
-use crate::backup::Item;
-use crate::kv::lessor::Timer;
-use crate::kv::users::Users;
-use crate::kv::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write};
+use crate::model::backup::Item;
+use crate::model::lessor::Timer;
+use crate::model::users::Users;
+use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write};
 use crate::storage::Position;
 
 /// 1 MiB: a larger batch is committed before the next entry. That bounds memory.

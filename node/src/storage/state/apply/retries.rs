@@ -5,11 +5,13 @@
 use bytes::Bytes;
 
 use super::{Applier, encode};
-use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::session::{Past, SessionOwner, SessionWrite, WriteId, from_idempotency};
-use crate::kv::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
+use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::session::{Past, SessionOwner, SessionWrite, WriteId, from_idempotency};
+use crate::model::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
+use crate::storage::state::rows::{
+    EXPIRY, IDEMPOTENCY, {self},
+};
 
 /// After 32 remembered writes, up to 64 old ones are forgotten. So a backlog shrinks, no entry takes long, and the
 /// search costs little for each write.

@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU64;
 
-use muster_client::api::users::{Access, ROOT, Space};
+use muster_api::users::{Access, ROOT, Space};
 
 use super::*;
-use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::session::{MAX_SESSIONS, WriteId};
-use crate::kv::users::{Permission, Secrets, UserChange};
-use crate::kv::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryMark};
+use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::session::{MAX_SESSIONS, WriteId};
+use crate::model::users::{Permission, Secrets, UserChange};
+use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryMark};
 
 /// A state with the users root, ann and bob. Ann may write `a/` and `c/`.
 struct Replica {

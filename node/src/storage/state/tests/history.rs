@@ -1,10 +1,10 @@
 //! The history: large deletes, its files, and damage to them.
 
-use muster_client::api::txn::Relation;
+use muster_api::txn::Relation;
 
 use super::*;
-use crate::kv::watch::Watches;
-use crate::kv::{Compare, Cursor, Field, Rejection, Txn};
+use crate::model::{Compare, Cursor, Field, Rejection, Txn};
+use crate::service::watch::Watches;
 
 fn fill(state: &State, index: u64, count: usize, value: &str) {
     let writes = (0..count).map(|at| plain(put(&format!("p/{at:06}"), value))).collect();

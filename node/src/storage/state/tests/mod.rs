@@ -6,7 +6,9 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
-use crate::kv::{ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put};
+use crate::model::{
+    ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put,
+};
 
 mod authors;
 mod engine;

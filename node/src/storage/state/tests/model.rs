@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use muster_client::api::txn::Relation;
+use muster_api::txn::Relation;
 
 use super::*;
-use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::{Compare, Cursor, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::{Compare, Cursor, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
 
 pub(super) type Store = BTreeMap<Bytes, Versioned>;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use muster_client::api::txn::Relation;
+use muster_api::txn::Relation;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
@@ -13,9 +13,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::model::{Model, OF_A_KEY};
 use super::*;
-use crate::kv::memory::REMEMBERED_MS;
-use crate::kv::watch::{Watcher, Watches};
-use crate::kv::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::service::watch::{Watcher, Watches};
 
 const KEYS: [&[u8]; 9] = [b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", b"b/1", b"b/2", b"\xff"];
 const LEASES: u64 = 3;
@@ -192,7 +192,7 @@ impl Run {
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
             let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any(&is_lost) {
-                let ran = crate::kv::Ran { revision: *revision, path: path.clone(), existed: existed.clone() };
+                let ran = crate::model::Ran { revision: *revision, path: path.clone(), existed: existed.clone() };
                 let results = self.state.reader().unwrap().results(txn, ran).unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }

@@ -1,7 +1,7 @@
 //! Writes and their outcomes.
 
 use super::*;
-use crate::kv::memory::REMEMBERED_MS;
+use crate::model::idempotency::REMEMBERED_MS;
 
 #[test]
 fn before_the_history_writes_count_as_in_release_3_0() {

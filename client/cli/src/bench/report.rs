@@ -1,0 +1,145 @@
+//! The results, for people and for programs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+use serde_json::{Value, json};
+
+use super::load::{Measured, histogram};
+use crate::failure::Failure;
+use crate::output::{
+    Cell, Format, Tone, {self},
+};
+
+/// The sums over all connections.
+#[derive(Default)]
+pub(super) struct Report {
+    rows: Vec<Row>,
+    errors: BTreeMap<String, u64>,
+}
+
+/// One kind of request.
+struct Row {
+    name: &'static str,
+    elapsed: Duration,
+    /// Microseconds.
+    latencies: Histogram<u64>,
+}
+
+impl Row {
+    fn rate(&self) -> f64 {
+        self.latencies.len() as f64 / self.elapsed.as_secs_f64().max(1e-9)
+    }
+
+    /// p50, p90, p99, p99.9 and the maximum.
+    fn percentiles(&self) -> [u64; 5] {
+        let at = |quantile| self.latencies.value_at_quantile(quantile);
+        [at(0.5), at(0.9), at(0.99), at(0.999), self.latencies.max()]
+    }
+}
+
+impl Report {
+    /// Adds what one connection measured. `in_session`: its writes were those of the client library.
+    pub(super) fn add(&mut self, in_session: bool, elapsed: Duration, measured: Measured) {
+        let writes = if in_session { "write" } else { "plain write" };
+        for (name, latencies) in [(writes, measured.writes), ("read", measured.reads)] {
+            if latencies.is_empty() {
+                continue;
+            }
+            let at = self.rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
+                self.rows.push(Row { name, elapsed, latencies: histogram() });
+                self.rows.len() - 1
+            });
+            // Both histograms have the same bounds, so this cannot fail.
+            let _ = self.rows[at].latencies.add(&latencies);
+        }
+        for (kind, count) in measured.errors {
+            *self.errors.entry(kind).or_default() += count;
+        }
+    }
+
+    /// Whether no request succeeded.
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    pub(super) fn show(&self, format: Format) -> Result<(), Failure> {
+        match format {
+            Format::Json => output::json(&self.json())?,
+            Format::Plain => {
+                for row in &self.rows {
+                    let (name, done, rate) =
+                        (row.name.to_owned(), row.latencies.len().to_string(), format!("{:.0}", row.rate()));
+                    let [p50, p90, p99, p999, max] = row.percentiles().map(|micros| micros.to_string());
+                    output::plain([name, done, rate, p50, p90, p99, p999, max])?;
+                }
+                for (kind, count) in &self.errors {
+                    output::plain(["error".to_owned(), count.to_string(), kind.clone()])?;
+                }
+            }
+            Format::Table => self.table()?,
+        }
+        Ok(())
+    }
+
+    fn table(&self) -> Result<(), Failure> {
+        let cells = |row: &Row| -> [Cell; 8] {
+            let rate = Cell::new(format!("{:.0}/s", row.rate()), Tone::Strong);
+            let [p50, p90, p99, p999, max] = row.percentiles().map(|micros| Cell::from(milliseconds(micros)));
+            [row.name.into(), row.latencies.len().to_string().into(), rate, p50, p90, p99, p999, max]
+        };
+        if !self.is_empty() {
+            let rows: Vec<_> = self.rows.iter().map(cells).collect();
+            output::table(["REQUEST", "DONE", "RATE", "P50", "P90", "P99", "P99.9", "MAX"], &rows, true)?;
+        }
+        if self.errors.is_empty() {
+            output::line("No request failed.")?;
+        } else {
+            let cells = |(kind, n): (&String, &u64)| [Cell::new(n.to_string(), Tone::Bad), kind.as_str().into()];
+            let rows: Vec<_> = self.errors.iter().map(cells).collect();
+            output::table(["FAILED", "ERROR"], &rows, true)?;
+        }
+        Ok(())
+    }
+
+    fn json(&self) -> Value {
+        let rows = self.rows.iter().map(|row| {
+            let [p50, p90, p99, p999, max] = row.percentiles();
+            let micros = json!({ "p50": p50, "p90": p90, "p99": p99, "p99_9": p999, "max": max });
+            let seconds = row.elapsed.as_secs_f64();
+            let result =
+                json!({ "done": row.latencies.len(), "per_second": row.rate(), "seconds": seconds, "micros": micros });
+            (row.name.replace(' ', "_"), result)
+        });
+        let mut object: serde_json::Map<String, Value> = rows.collect();
+        object.insert("errors".to_owned(), json!(self.errors));
+        Value::Object(object)
+    }
+}
+
+fn milliseconds(micros: u64) -> String {
+    let ms = micros as f64 / 1000.0;
+    if ms < 10.0 { format!("{ms:.2} ms") } else { format!("{ms:.0} ms") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_add_up_and_kinds_of_writes_do_not() {
+        let mut report = Report::default();
+        for in_session in [true, true, false] {
+            let mut measured = Measured { writes: histogram(), reads: histogram(), errors: BTreeMap::new() };
+            measured.writes.record(1000).unwrap();
+            measured.errors.insert("503 no_leader".to_owned(), 3);
+            report.add(in_session, Duration::from_secs(2), measured);
+        }
+        let json = report.json();
+        assert_eq!((json["write"]["done"].as_u64(), json["write"]["per_second"].as_f64()), (Some(2), Some(1.0)));
+        assert_eq!(json["plain_write"]["done"].as_u64(), Some(1));
+        assert_eq!(json["errors"]["503 no_leader"].as_u64(), Some(9));
+        assert!(json.get("read").is_none());
+    }
+}

@@ -1,0 +1,92 @@
+//! `muster del`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use uuid::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::output::{
+    Format, {self},
+};
+
+/// Delete a key, or all keys that start with a prefix
+///
+/// Exits with 3 if the key does not exist. A prefix is deleted atomically: readers see all of its keys or none.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster del greeting
+  muster del config/mode --if-revision 41
+  muster del --prefix sessions/
+  muster del --prefix '' --all          every key in the cluster")]
+pub(crate) struct Del {
+    #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
+    #[arg(value_parser = crate::key())]
+    key: Option<Key>,
+
+    /// Delete only if this revision was the last to write the key; otherwise exit with 4
+    #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
+    if_revision: Option<u64>,
+
+    /// Delete all keys that start with this prefix
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    prefix: Option<Key>,
+
+    /// Confirm that an empty prefix is meant, which deletes every key
+    #[arg(long)]
+    all: bool,
+}
+
+impl Del {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let Some(key) = self.key else {
+            return delete_prefix(client, self.prefix, self.all, format).await;
+        };
+        // A process that writes once needs no session.
+        let mut delete = client.delete(key).idempotency_key(Uuid::new_v4());
+        if let Some(revision) = self.if_revision {
+            delete = delete.if_revision(revision);
+        }
+        let done = delete.await?;
+        let key = output::escaped(done.key.as_bytes());
+        match format {
+            Format::Json => output::json(&done)?,
+            Format::Plain if done.existed => output::line(&done.revision.to_string())?,
+            Format::Table if done.existed => output::line(&format!("deleted {key} at revision {}", done.revision))?,
+            Format::Table | Format::Plain => {}
+        }
+        if done.existed { Ok(()) } else { Err(Failure::new(Status::NotFound, format!("there is no key {key}"))) }
+    }
+}
+
+async fn delete_prefix(client: &Client, prefix: Option<Key>, all: bool, format: Format) -> Result<(), Failure> {
+    let usage = |message: &str| Err(Failure::new(Status::Usage, message));
+    let Some(prefix) = prefix else {
+        return usage(
+            "--all needs an empty prefix; nothing was deleted\nTo delete every key, write `muster del --prefix '' --all`.",
+        );
+    };
+    let delete = match (prefix.as_bytes().is_empty(), all) {
+        (true, false) => {
+            return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
+        }
+        // `--prefix "$P" --all` must not wait for the day on which P is unset.
+        (false, true) => {
+            return usage(
+                "--all deletes every key, but a prefix is given; nothing was deleted\nLeave out one of them.",
+            );
+        }
+        (true, true) => client.delete_prefix(prefix).everything(),
+        (false, false) => client.delete_prefix(prefix),
+    };
+    let done = delete.idempotency_key(Uuid::new_v4()).await?;
+    match format {
+        Format::Json => output::json(&done)?,
+        Format::Plain => output::line(&done.deleted.to_string())?,
+        Format::Table => {
+            let keys = usize::try_from(done.deleted).unwrap_or(usize::MAX);
+            output::line(&format!("deleted {} at revision {}", output::count(keys, "key", "keys"), done.revision))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,560 @@
+//! Turns the answers into findings, the most important first. Pure: no network, no clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_client::api::cluster::{Member, MemberState, Role, Status};
+use muster_client::api::health::Check;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::Evidence;
+use crate::node::{called, short, state_text};
+use crate::output;
+use crate::ring::kept_deletes;
+use crate::survey::{
+    up_elsewhere, {self},
+};
+
+/// 100 ms: twice the default heartbeat. Every write waits for a log sync.
+const SLOW_SYNC_MS: f64 = 100.0;
+/// 256 MiB: room for a log segment, a snapshot, and a few minutes to act.
+const LITTLE_SPACE: u64 = 256 << 20;
+
+/// Two minutes without a step of any move. A step usually takes less than a second.
+const STUCK_MS: u64 = 120_000;
+/// One day. Usually, deletes are kept for a minute or two.
+const KEPT_LONG_MS: u64 = 86_400_000;
+
+/// A node says this of itself if its disk was rolled back.
+const OLD_COPY: &str = "data dir is an old copy";
+/// The check `cluster` of `/readyz` begins with this, unless the node knows of another cluster with the same name.
+const ONE_CLUSTER: &str = "part of cluster";
+/// The reason for a missing connection begins with this if the peer has answered.
+const DECLINED: &str = "declined";
+
+/// How bad a finding is, the worst last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Level {
+    /// Nothing is wrong.
+    Note,
+    /// The cluster works, but badly or not for long.
+    Warning,
+    /// Writes or reads fail.
+    Critical,
+}
+
+impl Level {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct Finding {
+    pub(super) level: Level,
+    pub(super) what: String,
+    /// The next step; empty if there is none.
+    pub(super) advice: String,
+}
+
+/// Within a level, findings keep the order of the checks, which goes from causes to consequences.
+pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+    let mut report = Report::new(evidence);
+    report.silence(evidence);
+    report.identity(evidence);
+    report.leadership(evidence);
+    report.disks(evidence);
+    report.streams(evidence);
+    report.gossip(evidence);
+    report.tolerance(evidence);
+    report.ring(evidence);
+    report.readiness(evidence);
+    report.versions(evidence);
+    report.learners(evidence);
+    report.registries(evidence);
+    report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    report.findings
+}
+
+struct Report {
+    findings: Vec<Finding>,
+    /// Every member that any node named.
+    members: Vec<Member>,
+    /// The nodes that answered this command.
+    reached: BTreeSet<Uuid>,
+    /// The nodes that did not, but are up (see [`up_elsewhere`]).
+    up_elsewhere: BTreeSet<Uuid>,
+    /// The nodes that know no leader and must not vote, because their disks are old copies.
+    old_disks: BTreeSet<Uuid>,
+}
+
+impl Report {
+    fn new(evidence: &Evidence) -> Self {
+        let mut members: BTreeMap<Uuid, Member> = BTreeMap::new();
+        for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
+            for member in &list.members {
+                members.entry(member.id).or_insert_with(|| member.clone());
+            }
+        }
+        let is_old = |status: &&Status| status.no_leader_reason.as_ref().is_some_and(|why| why.contains(OLD_COPY));
+        Self {
+            findings: Vec::new(),
+            members: members.into_values().collect(),
+            reached: statuses(evidence).map(|status| status.id).collect(),
+            up_elsewhere: up_elsewhere(&evidence.nodes),
+            old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
+        }
+    }
+
+    fn add(&mut self, level: Level, what: impl Into<String>, advice: impl Into<String>) {
+        self.findings.push(Finding { level, what: what.into(), advice: advice.into() });
+    }
+
+    fn name(&self, id: Uuid) -> String {
+        called(id, &self.members)
+    }
+
+    fn names<'a>(&self, ids: impl IntoIterator<Item = &'a Uuid>) -> String {
+        ids.into_iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(", ")
+    }
+
+    fn is_up(&self, id: Uuid) -> bool {
+        self.reached.contains(&id) || self.up_elsewhere.contains(&id)
+    }
+
+    fn silence(&mut self, evidence: &Evidence) {
+        if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.answer.is_err()) {
+            let what = "no node is known, because the registry does not answer";
+            return self.add(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
+        }
+        if evidence.nodes.is_empty() {
+            let what = format!("no node of the cluster `{}` is known", evidence.cluster);
+            return self.add(Level::Critical, what, "Start nodes, or name one with --endpoint.");
+        }
+        let mut unreachable = Vec::new();
+        for node in &evidence.nodes {
+            let Err(why) = &node.status else { continue };
+            if node.health.as_ref().is_some_and(|health| !health.ok) {
+                continue; // It is up, and `readiness` says what it lacks.
+            }
+            let member = self.members.iter().find(|member| member.http == node.address);
+            let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
+            if member.is_some_and(|member| self.up_elsewhere.contains(&member.id)) {
+                unreachable.push(name);
+                continue;
+            }
+            let advice = match why {
+                why if why.contains("refused") => "Nothing listens there. Start the node, or look into its log.",
+                why if why.contains("no answer") => {
+                    "The process hangs, or the network is cut. Check that it runs, and look into its log."
+                }
+                _ => "Look into its log.",
+            };
+            let advice = match self.reached.is_empty() {
+                true => {
+                    format!("{advice} Or name another node with --endpoint, or a registry with --registry-address.")
+                }
+                false => advice.to_owned(),
+            };
+            let level = if self.reached.is_empty() { Level::Critical } else { Level::Warning };
+            self.add(level, format!("{name} does not answer: {why}"), advice);
+        }
+        if !unreachable.is_empty() {
+            let what = format!("not reachable from here, but connected to the other nodes: {}", unreachable.join(", "));
+            let advice = "The address may be valid only inside the cluster's network. To check such a node too, name an address that works with --endpoint.";
+            self.add(Level::Note, what, advice);
+        }
+    }
+
+    fn identity(&mut self, evidence: &Evidence) {
+        let mut clusters: BTreeMap<Uuid, Vec<&str>> = BTreeMap::new();
+        let mut waiting = Vec::new();
+        for status in statuses(evidence) {
+            match status.cluster_id {
+                Some(id) => clusters.entry(id).or_default().push(&status.name),
+                None => waiting.push(status.name.as_str()),
+            }
+        }
+        if clusters.len() > 1 {
+            let sides = clusters.iter().map(|(id, names)| format!("{} ({})", names.join(", "), short(*id)));
+            let sides = sides.collect::<Vec<_>>().join(" and ");
+            self.add(
+                Level::Critical,
+                format!("several clusters have the same name, and they never merge: {sides}"),
+                "Decide whose data to keep. Stop the nodes of the others, move their data dirs away, and start them again.",
+            );
+        } else {
+            self.other_clusters(evidence);
+        }
+        if !waiting.is_empty() {
+            let verb = if waiting.len() == 1 { "is" } else { "are" };
+            self.add(
+                Level::Critical,
+                format!("{} {verb} in no cluster yet", waiting.join(", ")),
+                "A new node waits for a registry, a peer, or more nodes (--bootstrap-expect). Its log says for which.",
+            );
+        }
+    }
+
+    /// A node that meets another cluster with its name, through gossip or a registry, stays ready and tells of it.
+    fn other_clusters(&mut self, evidence: &Evidence) {
+        let mut told: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for node in &evidence.nodes {
+            let (Ok(status), Some(health)) = (&node.status, &node.health) else { continue };
+            let check = health.checks.get("cluster").filter(|check| check.ok);
+            if let Some(check) = check.filter(|check| !check.message.starts_with(ONE_CLUSTER)) {
+                told.entry(&check.message).or_default().push(&status.name);
+            }
+        }
+        for (message, names) in told {
+            let what = format!("two clusters have the same name, according to {}: {message}", names.join(", "));
+            self.add(Level::Critical, what, "");
+        }
+    }
+
+    fn leadership(&mut self, evidence: &Evidence) {
+        let all: Vec<&Status> = statuses(evidence).filter(|status| status.cluster_id.is_some()).collect();
+        if all.is_empty() {
+            return;
+        }
+        // A leader that has lost its majority no longer names itself, although followers may still name it.
+        let leads = |status: &&Status| match status.leader {
+            Some(leader) => leader == status.id || self.up_elsewhere.contains(&leader),
+            None => false,
+        };
+        if !all.iter().any(leads) {
+            let what = self.why_no_leader(&all);
+            let advice = self.how_to_get_a_leader(&all);
+            return self.add(Level::Critical, what, advice);
+        }
+        for status in &all {
+            if status.leader.is_none() {
+                let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
+                let what = format!("{} knows no leader, but other nodes do{why}", status.name);
+                self.add(Level::Warning, what, "It answers local reads only. Check which nodes it cannot reach.");
+            }
+        }
+        let latest = all.iter().map(|status| status.term).max().unwrap_or_default();
+        let leaders: BTreeSet<Uuid> = all.iter().filter(|s| s.term == latest).filter_map(|s| s.leader).collect();
+        if leaders.len() > 1 {
+            let names = leaders.iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(" and ");
+            self.add(
+                Level::Warning,
+                format!("nodes disagree about the leader: {names}"),
+                "An election may be under way. If this persists, check which nodes cannot reach each other.",
+            );
+        }
+    }
+
+    fn why_no_leader(&self, all: &[&Status]) -> String {
+        let named: BTreeSet<Uuid> = all.iter().filter_map(|status| status.leader).collect();
+        if let Some(gone) = named.difference(&self.reached).next() {
+            let name = self.name(*gone);
+            return format!("the leader, {name}, does not answer, and no other node has taken over: writes fail");
+        }
+        let others = all.iter().filter(|status| !self.old_disks.contains(&status.id));
+        let mut reasons: BTreeSet<String> = others.filter_map(|status| status.no_leader_reason.clone()).collect();
+        if !self.old_disks.is_empty() {
+            reasons.insert(format!("old copies of disks must not vote: {}", self.names(&self.old_disks)));
+        }
+        let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
+        let why = if reasons.is_empty() { String::new() } else { format!(" ({reasons})") };
+        format!("there is no leader, so writes fail{why}")
+    }
+
+    fn how_to_get_a_leader(&self, all: &[&Status]) -> String {
+        let voters: BTreeSet<Uuid> = all.iter().flat_map(|status| &status.voters).map(|voter| voter.id).collect();
+        let missing: Vec<Uuid> = voters.iter().copied().filter(|id| !self.is_up(*id)).collect();
+        let needed = voters.len() / 2 + 1;
+        let old = voters.intersection(&self.old_disks).count();
+        if old > 0 && voters.len() - old < needed {
+            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file `witness` in every data dir, and start them (docs/storage.md).".to_owned();
+        }
+        if voters.is_empty() || voters.len() - missing.len() - old >= needed {
+            return "Enough voters are up. Check below which of them cannot reach each other. An election takes less than a second.".to_owned();
+        }
+        format!(
+            "{needed} of {} voters must be up. Bring back {}{}. No data is lost meanwhile. (If their disks are lost for good, see docs/recovery.md.)",
+            voters.len(),
+            if missing.len() == 1 { "" } else { "enough of " },
+            self.names(&missing)
+        )
+    }
+
+    fn disks(&mut self, evidence: &Evidence) {
+        for status in statuses(evidence) {
+            let (name, disk) = (&status.name, &status.disk);
+            if let Some(ms) = disk.stalled_ms {
+                let what = format!("the disk of {name} has not responded for {} s", ms / 1_000);
+                let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk and the machine.";
+                self.add(Level::Critical, what, advice);
+            }
+            if disk.full {
+                let what = format!("the disk of {name} is full: it refuses writes");
+                self.add(
+                    Level::Critical,
+                    what,
+                    "Free some space. Writes then resume by themselves; reads continue meanwhile.",
+                );
+            } else if disk.free_bytes > 0 && disk.free_bytes < LITTLE_SPACE {
+                let what = format!("the disk of {name} has only {} MiB left", disk.free_bytes >> 20);
+                self.add(Level::Warning, what, "Free some space before the node has to refuse writes.");
+            }
+            if disk.sync_ms_p99 > SLOW_SYNC_MS {
+                let (p50, p99) = (disk.sync_ms_p50, disk.sync_ms_p99);
+                let what = format!("the disk of {name} is slow: log syncs take {p50:.0} ms, the slowest {p99:.0} ms");
+                let advice =
+                    "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
+                self.add(Level::Warning, what, advice);
+            }
+        }
+    }
+
+    fn streams(&mut self, evidence: &Evidence) {
+        let of_a_cluster = || statuses(evidence).filter(|status| status.cluster_id.is_some());
+        let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
+        let mut cut: BTreeMap<(Uuid, Uuid), &str> = BTreeMap::new();
+        for from in here.values() {
+            for link in from.network.iter().filter(|link| !link.connected) {
+                // Without an error, the node has not tried to connect.
+                let (Some(to), Some(why)) = (here.get(&link.id), &link.last_error) else { continue };
+                // Nodes open streams only within a cluster. A peer without a leader says itself why it declines.
+                let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
+                if from.cluster_id == to.cluster_id && !is_explained {
+                    cut.insert((from.id, to.id), why);
+                }
+            }
+        }
+        for ((from, to), why) in &cut {
+            let both = cut.contains_key(&(*to, *from));
+            if both && from > to {
+                continue;
+            }
+            let (from, to) = (self.name(*from), self.name(*to));
+            let what = match both {
+                true => format!("{from} and {to} cannot reach each other over their peer ports: {why}"),
+                false => format!("{from} cannot reach the peer port of {to}, though {to} reaches {from}: {why}"),
+            };
+            let advice = match why.starts_with(DECLINED) {
+                true => "The network is fine, because the peer has answered. Look into the logs of both nodes.",
+                false => {
+                    "Both nodes are up. Check the firewall and the route between them (TCP and UDP), and --advertise."
+                }
+            };
+            self.add(Level::Warning, what, advice);
+        }
+        for status in of_a_cluster() {
+            let known: BTreeSet<Uuid> = status.network.iter().map(|link| link.id).chain([status.id]).collect();
+            let unknown = status.voters.iter().map(|voter| voter.id);
+            let unknown: Vec<Uuid> = unknown.filter(|id| here.contains_key(id) && !known.contains(id)).collect();
+            if !unknown.is_empty() {
+                let what = format!("{} does not know the addresses of {}", status.name, self.names(&unknown));
+                let advice = "They have just started, or their addresses have changed. Restart one node with --join and the peer port of another, or with a registry.";
+                self.add(Level::Warning, what, advice);
+            }
+        }
+    }
+
+    fn gossip(&mut self, evidence: &Evidence) {
+        // For each member, the nodes that see it in each state.
+        let mut views: BTreeMap<Uuid, Vec<(MemberState, Vec<Uuid>)>> = BTreeMap::new();
+        for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
+            for member in &list.members {
+                let states = views.entry(member.id).or_default();
+                match states.iter_mut().find(|(state, _)| *state == member.state) {
+                    Some((_, by)) => by.push(list.local),
+                    None => states.push((member.state, vec![list.local])),
+                }
+            }
+        }
+        for (id, states) in views {
+            let name = self.name(id);
+            let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
+            let doubting: Vec<Uuid> =
+                states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
+            if self.reached.contains(&id) && !doubting.is_empty() {
+                let what = format!("{name} is up, but {} cannot reach it by gossip", self.names(&doubting));
+                let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
+                self.add(Level::Warning, what, advice);
+            } else if states.len() > 1 {
+                let sides = states.iter().map(|(state, by)| format!("{} at {}", state_text(*state), self.names(by)));
+                let what = format!("nodes disagree about {name}: {}", sides.collect::<Vec<_>>().join(", "));
+                self.add(
+                    Level::Note,
+                    what,
+                    "This is normal for some seconds after a change. If it persists, check the network.",
+                );
+            }
+        }
+    }
+
+    fn tolerance(&mut self, evidence: &Evidence) {
+        // The leader knows best, otherwise the node that has applied most.
+        let ranked = |s: &&Status| (s.role == Some(Role::Leader), s.term, s.applied_index);
+        let Some(best) = statuses(evidence).max_by_key(ranked) else { return };
+        let dead = |state: Option<MemberState>| matches!(state, Some(MemberState::Failed | MemberState::Left));
+        let gone = best.voters.iter().filter(|voter| dead(voter.state) && !self.is_up(voter.id));
+        let gone: Vec<String> = gone.map(|voter| self.name(voter.id)).collect();
+        if !gone.is_empty() {
+            let what = match gone.len() {
+                1 => format!("{} is dead and still counted as a voter", gone[0]),
+                _ => format!("{} are dead and still counted as voters", gone.join(", ")),
+            };
+            let advice = "Bring it back, or start a new node, which replaces a dead voter after `replace-after`. If it is gone for good, use `muster remove`.";
+            self.add(Level::Warning, what, advice);
+        }
+        if best.leader.is_none() {
+            return; // Nothing works now, and `leadership` says why.
+        }
+        let (voters, up) = (best.voters.len(), best.voters.iter().filter(|voter| self.is_up(voter.id)).count());
+        let spare = up.saturating_sub(voters / 2 + 1).min(best.failures_tolerated as usize);
+        match (voters, spare) {
+            (0, _) => {}
+            (1, _) => self.add(
+                Level::Note,
+                "there is only one voter: if it stops, writes stop, and its disk holds the only copy",
+                "Start two more nodes to tolerate one failure.",
+            ),
+            (_, 0) => self.add(
+                Level::Warning,
+                format!("no failure is tolerated now: {up} of {voters} voters are up"),
+                match (up < voters, voters) {
+                    (true, _) => "Bring the others back, or start another node.",
+                    (false, 2) => "Start another node: three voters tolerate one failure.",
+                    (false, _) => "Some voters cannot reach each other, or the set of voters is just changing.",
+                },
+            ),
+            _ => self.add(Level::Note, format!("{up} of {voters} voters are up; {spare} of them may fail now"), ""),
+        }
+    }
+
+    fn ring(&mut self, evidence: &Evidence) {
+        let Some(ring) = survey::ring(&evidence.nodes) else { return };
+        let owners = ring.nodes.iter().filter(|node| node.slots + node.filling > 0);
+        let away: Vec<&str> = owners.filter(|node| !node.alive).map(|node| node.name.as_str()).collect();
+        let is_one_away = !away.is_empty();
+        let (away, back) = match away[..] {
+            [] => ("some nodes are away".to_owned(), "them".to_owned()),
+            [one] => (format!("{one} is away"), one.to_owned()),
+            _ => (format!("{} are away", away.join(", ")), "them".to_owned()),
+        };
+        if ring.unavailable > 0 {
+            let what = format!(
+                "{} of {} slots of the ring have too few live owners, because {away}: most requests for their keys fail",
+                ring.unavailable, ring.slots
+            );
+            let advice = format!(
+                "Start {back} again. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
+            );
+            self.add(Level::Critical, what, advice);
+        } else if ring.failures_tolerated == 0 && is_one_away {
+            let what = format!("some keys of the ring would be unavailable after one more failure, because {away}");
+            let advice = format!("Start {back} again. Or use `muster remove`, and other nodes copy the data.");
+            self.add(Level::Warning, what, advice);
+        }
+        match output::count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
+            _ if ring.moving + ring.waiting == 0 => {}
+            slots if ring.unchanged_ms > STUCK_MS => {
+                let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);
+                let advice = "A move needs a leader, the new owners, and a majority of the old ones. If all of them are up, their logs say what fails.";
+                self.add(Level::Warning, what, advice);
+            }
+            slots => self.add(Level::Note, format!("{slots} still to move"), ""),
+        }
+        if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > KEPT_LONG_MS) {
+            let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is gone for good, use `muster remove` and then `muster ring forget`.";
+            self.add(Level::Warning, format!("in the ring, {}", kept_deletes(kept)), advice);
+        }
+    }
+
+    fn readiness(&mut self, evidence: &Evidence) {
+        for node in &evidence.nodes {
+            let Some(health) = node.health.as_ref().filter(|health| !health.ok) else { continue };
+            let name = node.status.as_ref().map_or(node.address.clone(), |status| status.name.clone());
+            // `leadership` has reported the old copies.
+            let is_news = |check: &Check| !check.ok && !check.message.contains(OLD_COPY);
+            for (check, failed) in health.checks.iter().filter(|(_, check)| is_news(check)) {
+                self.add(Level::Warning, format!("{name} is not ready: {check}: {}", failed.message), "");
+            }
+        }
+    }
+
+    fn versions(&mut self, evidence: &Evidence) {
+        let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for status in statuses(evidence) {
+            versions.entry(&status.version).or_default().push(&status.name);
+        }
+        if versions.len() > 1 {
+            let sides = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
+            let what = format!("the nodes run different versions: {}", sides.collect::<Vec<_>>().join("; "));
+            self.add(Level::Note, what, "This is fine during an upgrade. Finish it.");
+        }
+    }
+
+    fn learners(&mut self, evidence: &Evidence) {
+        let leader = statuses(evidence).filter(|s| s.role == Some(Role::Leader)).max_by_key(|s| s.term);
+        for learner in leader.iter().flat_map(|leader| &leader.learners) {
+            let name = self.name(learner.id);
+            match (learner.snapshot_percent, learner.lag) {
+                (Some(percent), _) => self.add(Level::Note, format!("{name} receives a snapshot: {percent} %"), ""),
+                (None, Some(lag)) if lag > 0 => {
+                    self.add(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn registries(&mut self, evidence: &Evidence) {
+        let ids: BTreeSet<Uuid> = statuses(evidence).filter_map(|status| status.cluster_id).collect();
+        let list = |ids: &mut dyn Iterator<Item = &Uuid>| ids.map(|id| short(*id)).collect::<Vec<_>>().join(", ");
+        for view in &evidence.registries {
+            let known = match &view.answer {
+                Ok(known) => known,
+                Err(why) => {
+                    let what = format!("the registry {} does not answer: {why}", view.address);
+                    let advice =
+                        "A running cluster does not need it, but new nodes need one (or --join) to find their peers.";
+                    self.add(Level::Warning, what, advice);
+                    continue;
+                }
+            };
+            let Some(cluster) = &known.cluster else { continue };
+            if cluster.seen.len() > 1 {
+                let seen = list(&mut cluster.seen.iter());
+                let what = format!("nodes of different clusters ({seen}) register at {} under one name", view.address);
+                let advice = "`muster registry` shows which nodes belong together. Rename one of the clusters.";
+                self.add(Level::Critical, what, advice);
+            }
+            if let Some(founding) = &cluster.founding
+                && !ids.is_empty()
+                && !ids.contains(&founding.cluster_id)
+            {
+                let what = format!(
+                    "the registry {} records the cluster {} under this name, but the nodes belong to {}",
+                    view.address,
+                    short(founding.cluster_id),
+                    list(&mut ids.iter())
+                );
+                // The id makes the call harmless when it is repeated.
+                let advice = format!(
+                    "New nodes would look for the wrong cluster. Correct the record with DELETE /clusters/{}?cluster_id={} at the registry.",
+                    cluster.name, founding.cluster_id
+                );
+                self.add(Level::Warning, what, advice);
+            }
+        }
+    }
+}
+
+fn statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {
+    evidence.nodes.iter().filter_map(|node| node.status.as_ref().ok())
+}
+
+#[cfg(test)]
+mod tests;

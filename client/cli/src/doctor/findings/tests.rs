@@ -1,0 +1,375 @@
+//! For each finding, the answers that lead to it.
+
+use muster_client::api::cluster::{Disk, Link, Members, Replica};
+use muster_client::api::health::Health;
+use muster_client::api::registry::Cluster;
+use muster_client::api::ring::{KeptDeletes, Ring, RingNode};
+
+use super::*;
+use crate::doctor::RegistryView;
+use crate::registry::View;
+use crate::survey::NodeView;
+
+const CLUSTER: Uuid = Uuid::from_u128(99);
+
+fn id(n: u128) -> Uuid {
+    Uuid::from_u128(n << 96)
+}
+
+fn status(n: u128, leader: Option<u128>) -> Status {
+    let replica = |n: u128| Replica {
+        id: id(n),
+        name: format!("n{n}"),
+        matched_index: None,
+        lag: None,
+        state: Some(MemberState::Alive),
+        snapshot_percent: None,
+    };
+    let link = |n: u128| Link { id: id(n), connected: true, version: Some(1), round_trip_ms: None, last_error: None };
+    Status {
+        id: id(n),
+        name: format!("n{n}"),
+        version: "1.0.0".to_owned(),
+        cluster_id: Some(CLUSTER),
+        role: Some(if leader == Some(n) { Role::Leader } else { Role::Voter }),
+        term: 3,
+        leader: leader.map(id),
+        leader_since_ms: None,
+        no_leader_reason: leader.is_none().then(|| "no majority".to_owned()),
+        last_log_index: 1,
+        committed_index: 1,
+        applied_index: 1,
+        oldest_revision: None,
+        revision: 1,
+        voters: vec![replica(1), replica(2), replica(3)],
+        learners: Vec::new(),
+        failures_tolerated: 1,
+        disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
+        network: (1..=3).filter(|other| *other != n).map(link).collect(),
+    }
+}
+
+fn members(local: u128) -> Members {
+    let member = |n: u128| Member {
+        id: id(n),
+        name: format!("n{n}"),
+        http: format!("h:{n}"),
+        peer: String::new(),
+        state: MemberState::Alive,
+        incarnation: 0,
+        role: Some(Role::Voter),
+        priority: 0,
+        last_seen_ms: None,
+        round_trip_ms: None,
+        suspected_by: Vec::new(),
+    };
+    Members { cluster_id: Some(CLUSTER), local: id(local), leader: Some(id(1)), members: (1..=3).map(member).collect() }
+}
+
+fn well() -> Evidence {
+    let node = |n| NodeView {
+        address: format!("h:{n}"),
+        status: Ok(status(n, Some(1))),
+        members: Ok(members(n)),
+        health: None,
+        ring: None,
+    };
+    Evidence { cluster: "muster".to_owned(), nodes: (1..=3).map(node).collect(), registries: Vec::new() }
+}
+
+fn change(evidence: &mut Evidence, n: usize, change: impl FnOnce(&mut Status)) {
+    change(evidence.nodes[n - 1].status.as_mut().unwrap());
+}
+
+fn silence(evidence: &mut Evidence, n: usize) {
+    evidence.nodes[n - 1].status = Err("Connection refused".to_owned());
+    evidence.nodes[n - 1].members = Err("Connection refused".to_owned());
+}
+
+/// The node does not answer, and the streams of the others to it are cut.
+fn kill(evidence: &mut Evidence, n: usize) {
+    silence(evidence, n);
+    for status in evidence.nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
+        for link in status.network.iter_mut().filter(|link| link.id == id(n as u128)) {
+            (link.connected, link.last_error) = (false, Some("Connection refused".to_owned()));
+        }
+    }
+}
+
+const NO_LEADER: (Level, &str) = (Level::Critical, "there is no leader, so writes fail (no majority)");
+
+fn found(evidence: &Evidence) -> Vec<(Level, String)> {
+    diagnose(evidence).into_iter().map(|finding| (finding.level, finding.what)).collect()
+}
+
+#[test]
+fn a_healthy_cluster_brings_only_notes() {
+    assert_eq!(found(&well()), [(Level::Note, "3 of 3 voters are up; 1 of them may fail now".to_owned())]);
+}
+
+#[test]
+fn nodes_with_addresses_that_are_not_valid_here_are_well() {
+    let mut evidence = well();
+    for leader in [1, 3] {
+        evidence.nodes[2].status = Ok(status(3, Some(leader)));
+        silence(&mut evidence, 1);
+        silence(&mut evidence, 2);
+        let found = diagnose(&evidence);
+        assert!(found.iter().all(|finding| finding.level == Level::Note), "{found:?}");
+        assert_eq!(found[0].what, "not reachable from here, but connected to the other nodes: n1 (h:1), n2 (h:2)");
+        assert_eq!(found[1].what, "3 of 3 voters are up; 1 of them may fail now");
+    }
+}
+
+#[test]
+fn a_node_that_has_left_says_so_itself() {
+    let mut evidence = well();
+    let check = Check { ok: false, message: "this node has left".to_owned() };
+    let health = Health::of(BTreeMap::from([("cluster".to_owned(), check)]));
+    let silent = || Err("no answer within 2 s".to_owned());
+    let left = NodeView {
+        address: "h:4".to_owned(),
+        status: silent(),
+        members: Err(String::new()),
+        health: Some(health),
+        ring: None,
+    };
+    evidence.nodes.push(left);
+    let expected = (Level::Warning, "h:4 is not ready: cluster: this node has left".to_owned());
+    assert_eq!(found(&evidence)[0], expected);
+    assert_eq!(found(&evidence).len(), 2);
+}
+
+#[test]
+fn the_ring_has_findings_of_its_own() {
+    let node = |n: u128| RingNode {
+        id: id(n),
+        name: format!("n{n}"),
+        zone: String::new(),
+        alive: true,
+        slots: 1024,
+        target: 1024,
+        filling: 0,
+        settled_ms: 0,
+        repair: None,
+    };
+    let well_ring =
+        Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() };
+    let found = |change: &dyn Fn(&mut Ring)| {
+        let (mut evidence, mut ring) = (well(), well_ring.clone());
+        change(&mut ring);
+        evidence.nodes[1].ring = Some(ring);
+        let mut found = found(&evidence);
+        found.retain(|(_, what)| !what.contains("voters"));
+        found
+    };
+    assert_eq!(found(&|_| ()), []);
+    let unavailable = found(&|ring| {
+        (ring.unavailable, ring.failures_tolerated) = (7, 0);
+        ring.nodes[2].alive = false;
+    });
+    let what =
+        "7 of 1024 slots of the ring have too few live owners, because n3 is away: most requests for their keys fail";
+    assert_eq!(unavailable, [(Level::Critical, what.to_owned())]);
+    let moving = found(&|ring| ring.moving = 1);
+    assert_eq!(moving, [(Level::Note, "1 slot of the ring is still to move".to_owned())]);
+    let stuck = found(&|ring| (ring.moving, ring.waiting, ring.unchanged_ms) = (1, 1, 200_000));
+    let what = "2 slots of the ring are still to move, but none has moved for 3 min";
+    assert_eq!(stuck, [(Level::Warning, what.to_owned())]);
+    let kept = |hours: u64| KeptDeletes { oldest_ms: hours * 3_600_000, reason: "n3 is away".to_owned() };
+    assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(23))), []);
+    let what = "in the ring, deletes have been kept for 3d, because n3 is away";
+    assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(72))), [(Level::Warning, what.to_owned())]);
+}
+
+#[test]
+fn without_a_majority_the_missing_voters_are_named() {
+    let mut evidence = well();
+    kill(&mut evidence, 1);
+    kill(&mut evidence, 2);
+    change(&mut evidence, 3, |status| (status.leader, status.no_leader_reason) = (None, Some("no majority".into())));
+    let first = &diagnose(&evidence)[0];
+    assert_eq!((first.level, &*first.what), NO_LEADER);
+    let advice = "2 of 3 voters must be up. Bring back enough of n1, n2.";
+    assert!(first.advice.starts_with(advice), "{}", first.advice);
+}
+
+#[test]
+fn a_leader_without_a_majority_is_none() {
+    let mut evidence = well();
+    kill(&mut evidence, 2);
+    kill(&mut evidence, 3);
+    let led = |status: &mut Status| {
+        (status.role, status.leader, status.no_leader_reason) = (Some(Role::Leader), None, Some("no majority".into()));
+    };
+    change(&mut evidence, 1, led);
+    let first = &diagnose(&evidence)[0];
+    assert_eq!((first.level, &*first.what), NO_LEADER);
+    // A learner still hears it, and takes it for the leader.
+    evidence.nodes[1].status = Ok(Status { role: Some(Role::Learner), ..status(2, Some(1)) });
+    let first = &diagnose(&evidence)[0];
+    assert_eq!((first.level, &*first.what), NO_LEADER);
+}
+
+#[test]
+fn two_voters_need_a_third() {
+    let mut evidence = well();
+    evidence.nodes.pop();
+    for n in 1..=2 {
+        change(&mut evidence, n, |status| {
+            status.voters.pop();
+            status.network.retain(|link| link.id != id(3));
+            status.failures_tolerated = 0;
+        });
+    }
+    let found = diagnose(&evidence);
+    let advice = found.iter().find(|finding| finding.what.starts_with("no failure is tolerated now")).unwrap();
+    assert_eq!(advice.advice, "Start another node: three voters tolerate one failure.");
+}
+
+#[test]
+fn nodes_that_have_all_moved_do_not_find_each_other() {
+    let mut evidence = well();
+    for n in 1..=3 {
+        evidence.nodes[n - 1].status = Ok(Status { network: Vec::new(), ..status(n as u128, None) });
+        change(&mut evidence, n, |status| status.voters[n % 3].state = Some(MemberState::Failed));
+    }
+    let found = found(&evidence);
+    assert!(found.iter().any(|(_, what)| what == "n1 does not know the addresses of n2, n3"), "{found:?}");
+    assert!(!found.iter().any(|(_, what)| what.contains("dead")), "they are up: {found:?}");
+}
+
+#[test]
+fn a_dead_leader_that_the_others_still_name_is_critical() {
+    let mut evidence = well();
+    kill(&mut evidence, 1);
+    let first = &diagnose(&evidence)[0];
+    let what = "the leader, n1, does not answer, and no other node has taken over: writes fail";
+    assert_eq!((first.level, &*first.what), (Level::Critical, what));
+    assert!(first.advice.starts_with("Enough voters are up"), "{}", first.advice);
+}
+
+#[test]
+fn a_stream_may_be_cut_in_one_direction() {
+    let mut evidence = well();
+    change(&mut evidence, 2, |status| status.network[1].connected = false);
+    assert_eq!(found(&evidence).len(), 1, "it has not tried yet");
+    let cut = |status: &mut Status| {
+        (status.network[1].connected, status.network[1].last_error) = (false, Some("refused".to_owned()));
+    };
+    change(&mut evidence, 2, cut);
+    assert_eq!(found(&evidence)[0].1, "n2 cannot reach the peer port of n3, though n3 reaches n2: refused");
+    change(&mut evidence, 3, cut);
+    assert_eq!(found(&evidence)[0].1, "n2 and n3 cannot reach each other over their peer ports: refused");
+    assert_eq!(found(&evidence).iter().filter(|(_, what)| what.contains("reach")).count(), 1);
+}
+
+#[test]
+fn nodes_without_a_cluster_need_no_streams() {
+    let mut evidence = well();
+    for n in 1..=3 {
+        change(&mut evidence, n, |status| {
+            (status.cluster_id, status.leader, status.voters) = (None, None, Vec::new());
+            status.network.iter_mut().for_each(|link| link.connected = false);
+        });
+    }
+    let found = found(&evidence);
+    assert_eq!(found[0], (Level::Critical, "n1, n2, n3 are in no cluster yet".to_owned()));
+    assert!(!found.iter().any(|(_, what)| what.contains("reach")), "{found:?}");
+}
+
+#[test]
+fn a_full_disk_comes_before_a_slow_one() {
+    let mut evidence = well();
+    change(&mut evidence, 1, |status| status.disk.sync_ms_p99 = 400.0);
+    change(&mut evidence, 3, |status| status.disk.full = true);
+    let found = found(&evidence);
+    assert!(found[0].1.contains("disk of n3 is full") && found[1].1.contains("disk of n1 is slow"), "{found:?}");
+}
+
+#[test]
+fn two_clusters_under_one_name_are_critical() {
+    let mut evidence = well();
+    change(&mut evidence, 3, |status| status.cluster_id = Some(Uuid::from_u128(7 << 96)));
+    assert_eq!(found(&evidence)[0].0, Level::Critical);
+    assert!(found(&evidence)[0].1.contains("n3 (00000007)"), "{:?}", found(&evidence));
+}
+
+#[test]
+fn another_cluster_that_a_node_has_met_is_critical() {
+    let mut evidence = well();
+    let health = |message: &str| {
+        let check = Check { ok: true, message: message.to_owned() };
+        Some(Health::of(BTreeMap::from([("cluster".to_owned(), check)])))
+    };
+    evidence.nodes[0].health = health("part of cluster 5");
+    assert_eq!(found(&evidence).len(), 1);
+    evidence.nodes[1].health = health("n9 at h:9 is part of another cluster of this name, 7; the two never merge");
+    let first = &found(&evidence)[0];
+    assert_eq!(first.0, Level::Critical);
+    assert!(first.1.starts_with("two clusters have the same name, according to n2: n9 at h:9"), "{first:?}");
+}
+
+#[test]
+fn a_peer_that_declines_has_answered() {
+    let mut evidence = well();
+    let decline = |status: &mut Status| {
+        (status.network[1].connected, status.network[1].last_error) = (false, Some("declined: no member".to_owned()));
+    };
+    change(&mut evidence, 2, decline);
+    let first = &diagnose(&evidence)[0];
+    assert!(first.what.contains("n2 cannot reach") && first.advice.starts_with("The network is fine"), "{first:?}");
+    change(&mut evidence, 3, |status| status.cluster_id = Some(Uuid::from_u128(7 << 96)));
+    assert!(!found(&evidence).iter().any(|(_, what)| what.contains("reach")), "{:?}", found(&evidence));
+}
+
+#[test]
+fn old_disks_of_a_majority_need_a_decision() {
+    let old = "the data dir is an old copy (n3 remembers more). Once another node leads, it sets the data aside";
+    let mut evidence = well();
+    for n in 1..=3 {
+        let why = if n == 3 { "no majority" } else { old };
+        change(&mut evidence, n, |status| (status.leader, status.no_leader_reason) = (None, Some(why.to_owned())));
+        let check = Check { ok: false, message: why.to_owned() };
+        evidence.nodes[n - 1].health = Some(Health::of(BTreeMap::from([("leader".to_owned(), check)])));
+    }
+    change(&mut evidence, 3, |status| {
+        (status.network[0].connected, status.network[0].last_error) = (false, Some(format!("declined: {old}")));
+    });
+    let all = diagnose(&evidence);
+    let what = "there is no leader, so writes fail (no majority; old copies of disks must not vote: n1, n2)";
+    assert_eq!(all[0].what, what);
+    assert!(all[0].advice.contains("delete the file `witness` in every data dir"), "{}", all[0].advice);
+    let misleads = |text: &str| text.contains("Once another") || text.contains("firewall") || text.contains("may fail");
+    assert!(!all.iter().any(|finding| misleads(&finding.what) || misleads(&finding.advice)), "{all:?}");
+}
+
+#[test]
+fn gossip_may_miss_a_node_that_is_up() {
+    let mut evidence = well();
+    evidence.nodes[0].members.as_mut().unwrap().members[2].state = MemberState::Failed;
+    assert_eq!(found(&evidence)[0].1, "n3 is up, but n1 cannot reach it by gossip");
+}
+
+#[test]
+fn a_registry_may_be_down_or_know_another_cluster() {
+    let mut evidence = well();
+    let away = RegistryView { address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+    let founding = muster_client::api::registry::Founding { cluster_id: Uuid::from_u128(5), founder: id(1) };
+    let cluster = Cluster { name: "muster".to_owned(), founding: Some(founding), seen: vec![CLUSTER] };
+    let wrong = View { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
+    evidence.registries = vec![away, RegistryView { address: "r2".to_owned(), answer: Ok(wrong) }];
+    let found = found(&evidence);
+    assert!(found[0].1.starts_with("the registry r1 does not answer"), "{found:?}");
+    assert!(found[1].1.starts_with("the registry r2 records"), "{found:?}");
+}
+
+#[test]
+fn a_cluster_without_nodes_is_critical() {
+    let nothing = Evidence { cluster: "muster".to_owned(), nodes: Vec::new(), registries: Vec::new() };
+    assert_eq!(found(&nothing)[0].0, Level::Critical);
+    let silent = RegistryView { address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+    let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
+    assert_eq!(first.what, "no node is known, because the registry does not answer");
+    assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);
+}

@@ -1,0 +1,139 @@
+//! The failure of a command: a short message for people, and an exit status for scripts.
+
+use std::io::{
+    Write, {self},
+};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
+
+use muster_client::Error;
+use muster_client::api::{ErrorCode, Outcome};
+use rustix::process::Signal;
+
+/// Why a command failed. The message is empty if standard output has said everything.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    status: u8,
+    message: String,
+}
+
+/// The exit status. Scripts depend on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// Success, also if the reader of the output has closed it.
+    Done = 0,
+    Failed = 1,
+    Usage = 2,
+    NotFound = 3,
+    ConditionNotMet = 4,
+    NoNode = 5,
+    Unknown = 6,
+    /// Another program cannot be started. Shells use the same number.
+    NoProgram = 127,
+}
+
+impl Failure {
+    pub(crate) fn new(status: Status, message: impl Into<String>) -> Self {
+        Self { status: status as u8, message: message.into() }
+    }
+
+    /// Passes on the exit status of another program. After a signal it is 128 plus the signal, as in a shell.
+    pub(crate) fn of_program(ended: ExitStatus, message: impl Into<String>) -> Self {
+        let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
+        Self { status: status as u8, message: message.into() }
+    }
+
+    /// This program ends because it got a signal.
+    pub(crate) fn of_signal(signal: Signal, message: impl Into<String>) -> Self {
+        Self::of_program(ExitStatus::from_raw(signal.as_raw()), message)
+    }
+
+    /// Says what the command did before it failed.
+    pub(crate) fn after(self, what: &str) -> Self {
+        Self { message: format!("{what}; {}", self.message), ..self }
+    }
+
+    /// Whether the same command line can never succeed.
+    pub(crate) fn is_usage(&self) -> bool {
+        self.status == Status::Usage as u8
+    }
+
+    #[cfg(test)]
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Writes the message to standard error.
+    pub(crate) fn report(self) -> ExitCode {
+        if !self.message.is_empty() {
+            // If standard error is closed, there is no other place for the message.
+            let _ = writeln!(io::stderr(), "muster: {}", self.message);
+        }
+        ExitCode::from(self.status)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::new(Status::Done, ""),
+            _ => Self::new(Status::Failed, error.to_string()),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let status = status(&error);
+        let hint = match status {
+            Status::Unknown => {
+                "\nThe change may have taken effect. Check with `muster get`, `muster ring get` or `muster status` before you repeat it."
+            }
+            Status::NoNode if matches!(error, Error::NoAnswer { .. }) => {
+                "\nNothing was changed. Name a running node with --endpoint, or a registry with --registry-address."
+            }
+            Status::NoNode => "\nNothing was changed. `muster doctor` says why.",
+            _ if error.code() == Some(ErrorCode::Unauthenticated) => {
+                "\n`muster --help` lists the flags for users and certificates."
+            }
+            _ => "",
+        };
+        Self::new(status, format!("{error}{hint}"))
+    }
+}
+
+fn status(error: &Error) -> Status {
+    if error.outcome() == Outcome::Unknown {
+        return Status::Unknown;
+    }
+    match error {
+        Error::Invalid(_) => Status::Usage,
+        Error::ConditionFailed { .. } => Status::ConditionNotMet,
+        Error::NoAnswer { .. } => Status::NoNode,
+        _ => match error.code() {
+            Some(ErrorCode::NotFound) => Status::NotFound,
+            Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies) => Status::NoNode,
+            _ => Status::Failed,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_decides_the_exit_status() {
+        let lost = |outcome| status(&Error::NoAnswer { outcome, tried: Vec::new() });
+        assert_eq!(lost(Outcome::Unknown), Status::Unknown);
+        assert_eq!(lost(Outcome::NotApplied), Status::NoNode);
+        assert_eq!(status(&Error::ConditionFailed { current: None }), Status::ConditionNotMet);
+        assert_eq!(status(&Error::Invalid("".to_owned())), Status::Usage);
+    }
+
+    #[test]
+    fn a_closed_output_is_no_failure() {
+        let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        assert_eq!((failure.status, failure.message.as_str()), (0, ""));
+    }
+}

@@ -1,0 +1,328 @@
+//! `muster import`
+//!
+//! ```text
+//! raise the revision ──> copy the keys at one revision ──> apply the events after it ──> compare both stores
+//! ```
+//!
+//! It uses etcd's API on both sides, because only that API lets it choose the ids of leases.
+
+mod leases;
+mod store;
+mod writes;
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{
+    Write, {self},
+};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::FutureExt;
+use leases::Leases;
+use muster_client::http::Credentials;
+use muster_etcd_wire::messages::{
+    DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use muster_etcd_wire::{Method, Stream};
+use store::{MAX_OPERATIONS, Store};
+use tokio::time::{Instant, timeout};
+use writes::{Change, Writes};
+
+use crate::child::Signals;
+use crate::connect::{
+    Connect, {self},
+};
+use crate::failure::{Failure, Status};
+use crate::output;
+
+/// As a key and as the end of a range, it means all keys.
+const ALL: Bytes = Bytes::from_static(&[0]);
+/// Keys in a page. With the largest values, that is 750 MiB.
+const PAGE: i64 = 500;
+/// Muster's revision starts a billion above etcd's. So it stays above every revision that etcd's clients have seen.
+const AHEAD: u64 = 1_000_000_000;
+/// After 10 s without an event, the watch starts anew. Its member may be cut off.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The import asks etcd at most every 2 s which leases have ended.
+const LEASE_CHECK: Duration = Duration::from_secs(2);
+
+/// Copy the keys and leases of a running etcd cluster
+///
+/// With --follow, it then applies each change until you stop it. To switch over, stop etcd's clients, press ctrl-C, wait
+/// for the exit status 0, and start the clients with Muster's addresses. Users are not copied; `muster restore` reads
+/// them from a snapshot file of etcd. See docs/etcd.md.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]
+pub(crate) struct Import {
+    /// A client URL of etcd; repeatable
+    #[arg(long, value_name = "URL", required = true, value_delimiter = ',')]
+    from_etcd: Vec<String>,
+
+    /// Keep up with etcd until ctrl-C or SIGTERM
+    #[arg(long)]
+    follow: bool,
+
+    /// Delete all keys and leases that Muster has. Without this flag, it must have none
+    #[arg(long)]
+    replace: bool,
+
+    /// A user of etcd who may read all keys. Without a password here or in ETCDCTL_PASSWORD, the command asks for it
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    etcd_user: Option<String>,
+
+    /// The authorities that may sign etcd's certificates, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_ca: Option<PathBuf>,
+
+    /// A client certificate for etcd, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_cert: Option<PathBuf>,
+
+    /// The private key of --etcd-cert, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_key: Option<PathBuf>,
+}
+
+/// An import under way.
+struct Copier {
+    etcd: Store,
+    muster: Store,
+    leases: Leases,
+    writes: Writes,
+}
+
+/// A key, in the form in which the stores are compared.
+#[derive(PartialEq, Eq)]
+struct Fingerprint {
+    key: Bytes,
+    /// Of its value and its lease.
+    hash: u64,
+}
+
+impl Import {
+    pub(crate) async fn run(self, connect: &Connect) -> Result<(), Failure> {
+        let login = self.etcd_user.as_deref().map(|user| connect::login(user, "ETCDCTL_PASSWORD")).transpose()?;
+        let identity = connect::identity(&self.etcd_cert, &self.etcd_key)?;
+        let mut etcd =
+            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, registry_token: None });
+        let client = connect.client()?;
+        client.members().await?;
+        let mut muster = Store::muster(client.endpoints(), connect.credentials()?);
+
+        let (source, target) = (glance(&mut etcd).await?, glance(&mut muster).await?);
+        if source.header.as_ref().map(|header| header.cluster_id)
+            == target.header.as_ref().map(|header| header.cluster_id)
+        {
+            return Err(Failure::new(Status::Usage, "--from-etcd names this cluster itself; nothing was changed"));
+        }
+        let old_leases = Vec::from_iter(leases::list(&mut muster).await?);
+        if (target.count > 0 || !old_leases.is_empty()) && !self.replace {
+            return Err(Failure::new(
+                Status::Failed,
+                "Muster has keys or leases already; nothing was changed. --replace deletes them",
+            ));
+        }
+        let start = revision(&source);
+        client.raise_revision(start as u64 + AHEAD).await?;
+        let everything = DeleteRangeRequest { key: ALL, range_end: ALL, prev_kv: false };
+        muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
+
+        let mut leases = Leases::new(etcd.clone(), muster.clone());
+        leases.revoke(&old_leases).await?;
+        let renewals = leases.clone().renew();
+        let mut copier = Copier { writes: Writes::new(muster.clone()), etcd, muster, leases };
+        let copy = async {
+            say(&format!(
+                "copying {} at revision {start} of etcd",
+                output::count(source.count as usize, "key", "keys")
+            ));
+            copier.copy(start).await?;
+            let end = if self.follow { copier.follow(start).await? } else { start };
+            copier.finish(end).await
+        };
+        tokio::select! {
+            copied = copy => copied,
+            failure = renewals => Err(failure),
+        }
+    }
+}
+
+impl Copier {
+    async fn copy(&mut self, revision: i64) -> Result<(), Failure> {
+        let keys = in_creation_order(&mut self.etcd, RangeRequest { keys_only: true, ..everything(revision) }).await?;
+        let get = |found: &Fingerprint| RangeRequest { key: found.key.clone(), revision, ..Default::default() }.into();
+        for keys in keys.chunks(MAX_OPERATIONS) {
+            let request = TxnRequest { success: keys.iter().map(get).collect(), ..Default::default() };
+            let read: TxnResponse = self.etcd.call(Method::Txn, &request).await?;
+            let ranges = read.responses.into_iter().filter_map(|response| response.response_range);
+            self.write(ranges.flat_map(|range| range.kvs).map(|kv| (Change::Create, kv)).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies events until a signal, and then up to the revision that etcd has at that moment. Returns the last revision.
+    async fn follow(&mut self, mut applied: i64) -> Result<i64, Failure> {
+        let (mut signals, mut end, mut watch) = (Signals::catch()?, None, None::<Stream>);
+        say("following etcd; to switch over, stop its clients and then press ctrl-C");
+        let mut leases_checked = Instant::now();
+        while end.is_none_or(|end| applied < end) {
+            if leases_checked.elapsed() >= LEASE_CHECK {
+                self.leases.revoke_ended().await?;
+                leases_checked = Instant::now();
+            }
+            let stream = match &mut watch {
+                Some(stream) => stream,
+                None => {
+                    // From the applied revision itself: after a compaction at the next one, etcd 3.5 would omit its deletes.
+                    let create =
+                        WatchCreateRequest { key: ALL, range_end: ALL, start_revision: applied, ..Default::default() };
+                    watch.insert(
+                        self.etcd.watch(&WatchRequest { create_request: Some(create), ..Default::default() }).await?,
+                    )
+                }
+            };
+            let response = tokio::select! {
+                response = timeout(SILENCE, next_events(stream)) => response,
+                signal = signals.next() => match end.replace(revision(&glance(&mut self.etcd).await?)) {
+                    None => continue,
+                    Some(_) => return Err(Failure::of_signal(signal, format!("stopped at revision {applied} of etcd; the copy is incomplete"))),
+                },
+            };
+            match response {
+                Ok(Ok(Some(response))) if response.canceled => {
+                    let why = if response.compact_revision > 0 {
+                        "it has compacted the next revision"
+                    } else {
+                        &response.cancel_reason
+                    };
+                    return Err(Failure::new(
+                        Status::Failed,
+                        format!("etcd has ended the watch: {why}; begin again with --replace"),
+                    ));
+                }
+                Ok(Ok(Some(response))) => {
+                    let mut changes = Vec::from_iter(response.events.into_iter().filter_map(change));
+                    changes.retain(|(_, kv)| kv.mod_revision > applied);
+                    // A large revision becomes several. Its keys must then be in the order in which a range sorts ties.
+                    changes.sort_by_key(|(_, kv)| (kv.mod_revision, kv.key.clone()));
+                    applied = changes.last().map_or(applied, |(_, kv)| kv.mod_revision);
+                    self.write(changes).await?;
+                }
+                Ok(Ok(None) | Err(_)) | Err(_) => {
+                    watch = None;
+                    self.etcd.reconnect().await;
+                }
+            }
+        }
+        Ok(applied)
+    }
+
+    async fn write(&mut self, changes: Vec<(Change, KeyValue)>) -> Result<(), Failure> {
+        self.leases.copy(changes.iter().map(|(_, kv)| kv.lease)).await?;
+        for (change, kv) in changes {
+            self.writes.add(change, kv).await?;
+        }
+        self.writes.flush().await
+    }
+
+    /// Compares Muster with etcd at the revision `end`.
+    async fn finish(&mut self, end: i64) -> Result<(), Failure> {
+        let (expected, found) = tokio::try_join!(
+            in_creation_order(&mut self.etcd, everything(end)),
+            in_creation_order(&mut self.muster, everything(0))
+        )?;
+        let same = expected.iter().zip(&found).take_while(|(expected, found)| expected == found).count();
+        if let Some(first) = expected.get(same).or(found.get(same)) {
+            return Err(differs(&format!("the key {}", first.key.escape_ascii())));
+        }
+        let differing_lease = self.leases.finish().await?;
+        output::line(&format!(
+            "Muster has the {} that etcd had at revision {end}",
+            output::count(same, "key", "keys")
+        ))?;
+        let latest = revision(&glance(&mut self.etcd).await?);
+        if latest > end {
+            let why = format!(
+                "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks \
+                 those changes"
+            );
+            return Err(Failure::new(Status::ConditionNotMet, why));
+        }
+        differing_lease.map_or(Ok(()), |id| Err(differs(&format!("the lease {id:x}"))))
+    }
+}
+
+fn differs(place: &str) -> Failure {
+    Failure::new(
+        Status::Failed,
+        format!("the copy differs from etcd at {place}; has another client written to Muster?"),
+    )
+}
+
+fn change(event: Event) -> Option<(Change, KeyValue)> {
+    let kv = event.kv?;
+    let change = match event.kind {
+        EventType::PUT if kv.version == 1 => Change::Create,
+        EventType::PUT => Change::Update,
+        _ => Change::Delete,
+    };
+    Some((change, kv))
+}
+
+/// Waits for a response, and adds the events of those that have arrived behind it. So many revisions share a sync.
+async fn next_events(stream: &mut Stream) -> Result<Option<WatchResponse>, muster_etcd_wire::Status> {
+    let Some(mut merged) = stream.next::<WatchResponse>().await? else { return Ok(None) };
+    while !merged.canceled
+        && merged.events.len() < PAGE as usize
+        && let Some(arrived) = stream.next::<WatchResponse>().now_or_never()
+    {
+        // The next watch gets the events again.
+        let Some(response) = arrived? else { return Ok(None) };
+        merged.events.extend(response.events);
+        merged = WatchResponse { events: merged.events, ..response };
+    }
+    Ok(Some(merged))
+}
+
+/// The request for all keys at a revision, or for the newest ones with 0.
+fn everything(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() }
+}
+
+/// The revision of a store, and the number of its keys.
+async fn glance(store: &mut Store) -> Result<RangeResponse, Failure> {
+    store.call(Method::Range, &RangeRequest { count_only: true, ..everything(0) }).await
+}
+
+fn revision(response: &RangeResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
+}
+
+/// Reads a range in pages, and sorts it by create revision and then by key. It keeps no values in memory.
+async fn in_creation_order(store: &mut Store, range: RangeRequest) -> Result<Vec<Fingerprint>, Failure> {
+    let mut request = RangeRequest { limit: PAGE, ..range };
+    let mut found = Vec::new();
+    loop {
+        let page: RangeResponse = store.call(Method::Range, &request).await?;
+        found.extend(page.kvs.iter().map(|kv| (kv.create_revision, fingerprint(kv))));
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
+        request.key = [&last.key, &[0][..]].concat().into();
+    }
+    found.sort_by_key(|(create_revision, _)| *create_revision);
+    Ok(found.into_iter().map(|(_, fingerprint)| fingerprint).collect())
+}
+
+fn fingerprint(kv: &KeyValue) -> Fingerprint {
+    let mut hasher = DefaultHasher::new();
+    (&kv.value, kv.lease).hash(&mut hasher);
+    // The key is copied, because it is a slice of the whole page.
+    Fingerprint { key: Bytes::copy_from_slice(&kv.key), hash: hasher.finish() }
+}
+
+fn say(text: &str) {
+    let _ = writeln!(io::stderr(), "muster: {text}");
+}

@@ -1,0 +1,108 @@
+//! `muster lease`
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use muster_client::Client;
+use muster_client::api::lease::LeaseId;
+use muster_client::api::quantity::Span;
+
+use crate::failure::{Failure, Status};
+use crate::output::{
+    Format, {self},
+};
+
+/// Grant, renew, show or revoke a lease
+///
+/// The keys of a lease are deleted when it ends. Exits with 3 if the lease has ended.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  lease=$(muster lease grant 10s -o plain)
+  muster put services/web/1 10.0.0.7:80 --lease $lease
+  muster lease renew $lease --keep        the key stays while this runs")]
+pub(crate) struct Lease {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a lease
+    Grant {
+        /// How long it lives after the grant and after each renewal, at least 1s
+        ttl: Span,
+    },
+    /// Start the time of a lease again
+    Renew {
+        id: LeaseId,
+        /// Keep renewing it until this command is stopped
+        #[arg(long)]
+        keep: bool,
+    },
+    /// Show the time that a lease has left, and its keys
+    Show { id: LeaseId },
+    /// End a lease and delete its keys
+    Revoke { id: LeaseId },
+}
+
+impl Lease {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let ended =
+            |id| Failure::new(Status::NotFound, format!("there is no lease {id}: it has ended, or was never granted"));
+        match self.command {
+            Command::Grant { ttl } => {
+                let granted = client.grant(ttl.0).await?;
+                show(format, &granted, granted.id, format!("granted the lease {} for {ttl}", granted.id))
+            }
+            Command::Renew { id, keep } => {
+                let renewed = client.renew(id).await?.ok_or_else(|| ended(id))?;
+                show(format, &renewed, renewed.ttl, format!("renewed the lease {id} for {}", renewed.ttl))?;
+                let mut pause = keep.then_some(renewed.ttl.0 / 3);
+                while let Some(time) = pause {
+                    tokio::time::sleep(time).await;
+                    pause = Some(match client.renew(id).await {
+                        Ok(renewed) => renewed.ok_or_else(|| ended(id))?.ttl.0 / 3,
+                        Err(error) => {
+                            log::warn!("the lease was not renewed: {error}");
+                            Duration::from_millis(100)
+                        }
+                    });
+                }
+                Ok(())
+            }
+            Command::Show { id } => {
+                let mut info = client.lease_info(id, None).await?.ok_or_else(|| ended(id))?;
+                while let Some(after) = info.next.take() {
+                    let more = client.lease_info(id, Some(&after)).await?.ok_or_else(|| ended(id))?;
+                    info.keys.extend(more.keys);
+                    info.next = more.next;
+                }
+                let keys: String =
+                    info.keys.iter().map(|key| format!("\n{}", output::escaped(key.as_bytes()))).collect();
+                let (left, count) = (
+                    output::ago(Duration::from_millis(info.remaining_ms)),
+                    output::count(info.keys.len(), "key", "keys"),
+                );
+                show(
+                    format,
+                    &info,
+                    format!("{}{keys}", info.remaining_ms),
+                    format!("{left} of {} are left; {count}{keys}", info.ttl),
+                )
+            }
+            Command::Revoke { id } => {
+                let revoked = client.revoke(id).await?;
+                let keys = output::count(revoked.deleted as usize, "key", "keys");
+                show(format, &revoked, revoked.deleted, format!("revoked the lease {id} and deleted {keys}"))
+            }
+        }
+    }
+}
+
+fn show(format: Format, json: &impl serde::Serialize, plain: impl ToString, sentence: String) -> Result<(), Failure> {
+    Ok(match format {
+        Format::Json => output::json(json),
+        Format::Plain => output::line(&plain.to_string()),
+        Format::Table => output::line(&sentence),
+    }?)
+}

@@ -1,0 +1,107 @@
+//! `muster list`
+
+use std::num::NonZeroUsize;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::kv::{Item, MAX_PAGE, Value};
+use muster_client::http::Entry;
+use muster_common::flags::count;
+
+use crate::failure::Failure;
+use crate::output::{
+    Format, {self},
+};
+
+/// List keys and values, in byte order of the keys
+///
+/// The client fetches pages of up to 1,000 keys. Together they are one consistent snapshot.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster list
+  muster list config/ --keys
+  muster list -o json | jq -r .key
+
+Tables shorten long values. Tables and plain text escape control characters. JSON has one line for each
+key, with the exact value in base64.")]
+pub(crate) struct List {
+    /// List only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// List the keys as they were at this revision
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
+
+    /// Omit the values
+    #[arg(long)]
+    keys: bool,
+
+    /// Stop after N keys
+    #[arg(long, value_name = "N", value_parser = count::<NonZeroUsize>)]
+    limit: Option<NonZeroUsize>,
+
+    /// Have a majority confirm that the listing is up to date
+    #[arg(long)]
+    linearizable: bool,
+}
+
+impl List {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
+        let mut pages = client.list(self.prefix).page_size(left.clamp(1, MAX_PAGE));
+        if let Some(revision) = self.revision {
+            pages = pages.revision(revision);
+        }
+        if self.keys {
+            pages = pages.keys_only();
+        }
+        if self.linearizable {
+            pages = pages.linearizable();
+        }
+        let mut first = true;
+        while left > 0 {
+            let page = pages.next_page().await.map_err(Failure::from);
+            let page = page.map_err(|failure| if first { failure } else { failure.after("the listing is incomplete") });
+            let Some(mut page) = page? else { break };
+            page.truncate(left);
+            left -= page.len();
+            show(&page, self.keys, format, first)?;
+            first = false;
+        }
+        Ok(())
+    }
+}
+
+fn show(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Result<()> {
+    let key = |entry: &Entry| output::escaped(entry.key.as_bytes());
+    match format {
+        Format::Json => page.iter().try_for_each(|entry| {
+            output::json(&Item {
+                key: entry.key.clone(),
+                value: (!keys).then(|| Value(entry.value.clone())),
+                content_type: entry.content_type.clone(),
+                version: entry.version,
+                lease: entry.lease,
+                create_revision: entry.create_revision,
+                modify_revision: entry.modify_revision,
+            })
+        }),
+        Format::Plain if keys => page.iter().try_for_each(|entry| output::line(&key(entry))),
+        Format::Plain => page
+            .iter()
+            .try_for_each(|entry| output::line(&format!("{}\t{}", key(entry), output::escaped(&entry.value)))),
+        Format::Table if page.is_empty() => Ok(()),
+        Format::Table if keys => {
+            let row = |entry: &Entry| [key(entry).into(), entry.modify_revision.to_string().into()];
+            output::table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
+        }
+        Format::Table => {
+            let row = |entry: &Entry| {
+                [key(entry).into(), entry.modify_revision.to_string().into(), output::cell(&entry.value).into()]
+            };
+            output::table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! The `muster` command line.
+//!
+//! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
+
+mod backup;
+mod bench;
+mod child;
+mod compact;
+mod completions;
+mod config;
+mod connect;
+mod del;
+mod doctor;
+mod failure;
+mod get;
+mod history;
+mod import;
+mod keys;
+mod leader;
+mod lease;
+mod leave;
+mod list;
+mod lock;
+mod members;
+mod node;
+mod output;
+mod put;
+mod ready;
+mod registry;
+mod ring;
+mod role;
+mod socket;
+mod status;
+mod survey;
+mod txn;
+mod up;
+mod user;
+mod wait;
+mod watch;
+
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::{CommandFactory, Parser, Subcommand};
+use connect::Connect;
+use failure::Failure;
+use muster_client::api::Key;
+use muster_common::{flags, logging};
+use output::Format;
+
+macro_rules! exit_statuses {
+    () => {
+        "Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
+5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied)."
+    };
+}
+
+/// Store data in a Muster cluster, and administer the cluster
+#[derive(Debug, Parser)]
+#[command(name = "muster", version, propagate_version = true, max_term_width = 100, after_help = exit_statuses!())]
+#[command(after_long_help = concat!(
+    "Examples:
+  muster up                        start a cluster on this machine to try it out
+  muster put greeting hello
+  muster get greeting
+  muster status
+  muster doctor                    find out what is wrong and what to do
+
+Each flag above can also be set in the environment (MUSTER_ENDPOINT and so on) or in the --config file.
+
+",
+    exit_statuses!()
+))]
+struct Cli {
+    #[command(flatten)]
+    connect: Connect,
+
+    /// Format of the results
+    #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value_t, env = "MUSTER_OUTPUT")]
+    #[arg(help_heading = "Output")]
+    output: Format,
+
+    /// TOML file with values for these flags, such as `endpoint = "http://127.0.0.1:8050"`
+    ///
+    /// Flags override the environment, which overrides the file.
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CONFIG", help_heading = "Connection")]
+    config: Option<PathBuf>,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Put(put::Put),
+    Get(get::Get),
+    #[command(visible_alias = "delete")]
+    Del(del::Del),
+    List(list::List),
+    Watch(watch::Watch),
+    History(history::History),
+    Txn(txn::Txn),
+    Lease(lease::Lease),
+    Lock(lock::Lock),
+    Compact(compact::Compact),
+    Members(members::Members),
+    Leader(leader::Leader),
+    Status(status::Status),
+    Doctor(doctor::Doctor),
+    Leave(leave::Leave),
+    Remove(leave::Remove),
+    Ring(ring::Ring),
+    Config(config::Config),
+    Backup(backup::Backup),
+    Restore(backup::Restore),
+    Import(import::Import),
+    User(user::User),
+    Role(role::Role),
+    Login(user::Login),
+    Keys(keys::Keys),
+    Registry(registry::Registry),
+    Wait(wait::Wait),
+    Ready(ready::Ready),
+    Up(up::Up),
+    #[command(hide = true)]
+    Tied(up::Tied),
+    Bench(bench::Bench),
+    Completions(completions::Completions),
+}
+
+/// Parses a key or a prefix, which may be any bytes.
+fn key() -> impl TypedValueParser<Value = Key> {
+    OsStringValueParser::new().map(|key| key.into_vec().into())
+}
+
+fn main() -> ExitCode {
+    let cli: Cli = flags::parse();
+    logging::start(log::LevelFilter::Warn);
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return Failure::from(error).report(),
+    };
+    let result = runtime.block_on(run(cli));
+    // The client may still be searching for nodes in the background.
+    runtime.shutdown_background();
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => failure.report(),
+    }
+}
+
+async fn run(cli: Cli) -> Result<(), Failure> {
+    let Cli { connect, output, config: _, command } = cli;
+    let client = || connect.client();
+    match command {
+        Command::Put(put) => put.run(&client()?, output).await,
+        Command::Get(get) => get.run(&client()?, output).await,
+        Command::Del(del) => del.run(&client()?, output).await,
+        Command::List(list) => list.run(&client()?, output).await,
+        Command::Watch(watch) => watch.run(&client()?, output).await,
+        Command::History(history) => history.run(&client()?, output).await,
+        Command::Txn(txn) => txn.run(&client()?, output).await,
+        Command::Lease(lease) => lease.run(&client()?, output).await,
+        Command::Lock(lock) => lock.run(&client()?).await,
+        Command::Compact(compact) => compact.run(&client()?, output).await,
+        Command::Members(members) => members.run(&client()?, output).await,
+        Command::Leader(leader) => leader.run(&client()?, output).await,
+        Command::Status(status) => status.run(&client()?, output).await,
+        Command::Doctor(doctor) => {
+            doctor.run(&client()?, &connect.given_registries()?, connect.cluster(), output).await
+        }
+        Command::Leave(leave) => leave.run(&client()?, output).await,
+        Command::Remove(remove) => remove.run(&client()?, output).await,
+        Command::Ring(ring) => ring.run(&client()?, output).await,
+        Command::Config(config) => config.run(&client()?, output).await,
+        Command::Backup(backup) => backup.run(&client()?, output).await,
+        Command::Restore(restore) => restore.run(),
+        Command::Import(import) => import.run(&connect).await,
+        Command::User(user) => user.run(&client()?, output).await,
+        Command::Role(role) => role.run(&client()?, output).await,
+        Command::Login(login) => login.run(&client()?, output).await,
+        Command::Keys(keys) => keys.run(&connect, output).await,
+        Command::Registry(registry) => registry.run(&connect.registries()?, connect.cluster(), output).await,
+        Command::Wait(wait) => wait.run(&connect, output).await,
+        Command::Ready(ready) => ready.run(&connect, output).await,
+        Command::Up(up) => up.run(connect.cluster(), output).await,
+        Command::Tied(tied) => tied.run(),
+        Command::Bench(bench) => bench.run(&client()?, &connect.credentials()?, output).await,
+        Command::Completions(completions) => completions.run(Cli::command()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_registry_may_be_written_as_for_a_node() {
+        for args in [&["-ra", "http://r:1"][..], &["-ra=http://r:1"], &["-r", "http://r:1"]] {
+            let words = ["muster", "get", "k"].iter().chain(args).map(Into::into);
+            let cli: Cli = flags::try_parse(words).unwrap();
+            assert_eq!(cli.connect.given_registries().unwrap()[0].endpoint(), "http://r:1", "{args:?}");
+        }
+    }
+}

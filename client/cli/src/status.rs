@@ -1,0 +1,242 @@
+//! `muster status`
+
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
+
+use crate::failure::{Failure, Status as Exit};
+use crate::output::{
+    Cell, Format, Tone, {self},
+};
+use crate::survey::{
+    NodeView, current, survey, up_elsewhere, {self},
+};
+use crate::{node, ring};
+
+/// Show the state of the nodes: roles, revisions, lag, disks, and how many failures are tolerated
+///
+/// Without NODE, it shows one line for each node. With NODE, it shows everything about that node.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster status
+  muster status n2
+  muster status -o json | jq '.[].revision'")]
+pub(crate) struct Status {
+    #[arg(help = node::HELP)]
+    node: Option<String>,
+}
+
+impl Status {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let members = client.members().await?;
+        let views = survey(client, []).await;
+        if let Some(text) = self.node {
+            let member = node::resolve(&text, &members.members)?;
+            let status = answer(member, &views).ok_or_else(|| unreachable(member, &views))?;
+            return match format {
+                Format::Json => Ok(output::json(&status)?),
+                Format::Plain | Format::Table => detail(status, &members.members, format),
+            };
+        }
+        let answered: Vec<&Remote> = views.iter().filter_map(|view| view.status.as_ref().ok()).collect();
+        match format {
+            Format::Json => output::json(&answered)?,
+            Format::Plain => {
+                for status in answered {
+                    let (term, revision) = (status.term.to_string(), status.revision.to_string());
+                    let (role, id) = (node::role(role(status)).to_owned(), status.id.to_string());
+                    output::plain([status.name.clone(), id, role, term, revision, status.applied_index.to_string()])?;
+                }
+            }
+            Format::Table => overview(&members, &views, &answered)?,
+        }
+        Ok(())
+    }
+}
+
+/// A member's status. It is found by its id, because another node may answer at its address.
+fn answer<'a>(member: &Member, views: &'a [NodeView]) -> Option<&'a Remote> {
+    views.iter().filter_map(|view| view.status.as_ref().ok()).find(|status| status.id == member.id)
+}
+
+fn unreachable(member: &Member, views: &[NodeView]) -> Failure {
+    let view = views.iter().find(|view| view.address == member.http);
+    let why = view.and_then(|view| view.status.as_ref().err()).map_or(String::new(), |why| format!(": {why}"));
+    let (name, address) = (output::escaped(member.name.as_bytes()), &member.http);
+    let hint = "If its address is not valid here, name one that is with --endpoint.";
+    Failure::new(Exit::NoNode, format!("{name} ({address}) cannot be reached from here{why}\n{hint}"))
+}
+
+fn overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Result<(), Failure> {
+    output::line(&summary(members, answered))?;
+    if let Some(ring) = survey::ring(views) {
+        output::line(&ring::summary(&ring))?;
+        if let Some(zones) = ring::small_zones(&ring) {
+            output::line(&zones)?;
+        }
+    }
+    let last = answered.iter().map(|status| status.last_log_index).max().unwrap_or_default();
+    let shown: Vec<&Member> = current(&members.members).collect();
+    let elsewhere = up_elsewhere(views);
+    let row = |member: &&Member| row(member, answer(member, views), last, elsewhere.contains(&member.id));
+    let rows: Vec<_> = shown.iter().map(row).collect();
+    let heading = ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "DATA", "DISK FREE", "SYNC P99", "VERSION"];
+    output::table(heading, &rows, true)?;
+    let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
+    let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
+    if !silent.is_empty() {
+        let names = output::escaped(silent.join(", ").as_bytes());
+        output::line(&format!(
+            "Not asked or not reachable from here: {names}. Add working addresses with --endpoint."
+        ))?;
+    }
+    Ok(())
+}
+
+fn summary(members: &Members, answered: &[&Remote]) -> String {
+    // The leader knows best, otherwise the node with the latest term.
+    let ranked = |status: &&&Remote| (status.leader == Some(status.id), status.term, status.role == Some(Role::Leader));
+    let Some(best) = answered.iter().max_by_key(ranked) else { return "no node reports its state".to_owned() };
+    let leader = match (best.leader, &best.no_leader_reason) {
+        (Some(id), _) => {
+            let since = best.leader_since_ms.map(|ms| format!(" for {}", output::ago(Duration::from_millis(ms))));
+            format!("{} leads{} in term {}", node::called(id, &members.members), since.unwrap_or_default(), best.term)
+        }
+        (None, Some(reason)) => format!("there is no leader: {reason}"),
+        (None, None) => "there is no leader".to_owned(),
+    };
+    let voters = output::count(best.voters.len(), "voter", "voters");
+    match best.leader {
+        Some(_) => format!("{leader}; {voters}, {} tolerated now", failures(best.failures_tolerated)),
+        None => format!("{leader}; {voters}"),
+    }
+}
+
+fn failures(tolerated: u32) -> String {
+    output::count(tolerated as usize, "failure", "failures")
+}
+
+/// Tells how much the node has written to its disk since its start, compared with what clients wrote.
+fn written(disk: &Disk) -> String {
+    let (written, applied) = (disk.written_bytes, disk.applied_bytes);
+    match applied {
+        0 => output::size(written),
+        _ => format!("{}, {:.1} times what clients wrote", output::size(written), written as f64 / applied as f64),
+    }
+}
+
+/// A leader that has lost its majority still has the leader's role, but no longer names itself as the leader.
+fn role(status: &Remote) -> Option<Role> {
+    let leads = status.leader == Some(status.id);
+    status.role.map(|role| if role == Role::Leader && !leads { Role::Voter } else { role })
+}
+
+fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cell; 9] {
+    let name = output::escaped(member.name.as_bytes()).into();
+    let Some(status) = status else {
+        let role = match is_up {
+            true => Cell::new(node::role(member.role), Tone::Warning),
+            false => Cell::new("no answer", Tone::Bad),
+        };
+        let dash = || Cell::from("-");
+        return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash()];
+    };
+    let role = role(status);
+    let disk = &status.disk;
+    [
+        name,
+        Cell::new(node::role(role), if role == Some(Role::Leader) { Tone::Strong } else { Tone::Plain }),
+        status.term.to_string().into(),
+        status.revision.to_string().into(),
+        last.saturating_sub(status.applied_index).to_string().into(),
+        output::size(disk.log_bytes.saturating_add(disk.state_bytes)).into(),
+        Cell::new(output::size(disk.free_bytes), if disk.full { Tone::Bad } else { Tone::Plain }),
+        format!("{:.1} ms", disk.sync_ms_p99).into(),
+        status.version.as_str().into(),
+    ]
+}
+
+fn detail(status: &Remote, members: &[Member], format: Format) -> Result<(), Failure> {
+    let ms = |ms: Option<u64>| ms.map(|ms| output::ago(Duration::from_millis(ms)));
+    let leader = match (status.leader, &status.no_leader_reason) {
+        (Some(id), _) => format!("{} ({})", node::called(id, members), node::short(id)),
+        (None, reason) => format!("none: {}", reason.as_deref().unwrap_or("reason unknown")),
+    };
+    let disk = &status.disk;
+    let facts = [
+        ("name", status.name.clone()),
+        ("id", status.id.to_string()),
+        ("version", status.version.clone()),
+        ("cluster", status.cluster_id.map_or("none yet".to_owned(), |id| id.to_string())),
+        ("role", node::role(role(status)).to_owned()),
+        ("term", status.term.to_string()),
+        ("leader", leader),
+        ("leads for", ms(status.leader_since_ms).unwrap_or("-".to_owned())),
+        ("revision", status.revision.to_string()),
+        (
+            "log",
+            format!(
+                "last {}, committed {}, applied {}",
+                status.last_log_index, status.committed_index, status.applied_index
+            ),
+        ),
+        ("tolerated", failures(status.failures_tolerated)),
+        (
+            "disk",
+            format!(
+                "log {}, state {}, free {}",
+                output::size(disk.log_bytes),
+                output::size(disk.state_bytes),
+                output::size(disk.free_bytes)
+            ),
+        ),
+        ("written", written(disk)),
+        (
+            "log sync",
+            format!(
+                "p50 {:.1} ms, p99 {:.1} ms{}",
+                disk.sync_ms_p50,
+                disk.sync_ms_p99,
+                match (disk.stalled_ms, disk.full) {
+                    (Some(ms), _) => format!(", no response for {} s", ms / 1_000),
+                    (None, true) => ", full".to_owned(),
+                    (None, false) => String::new(),
+                }
+            ),
+        ),
+    ];
+    if format == Format::Plain {
+        return Ok(facts.into_iter().try_for_each(|(name, value)| output::plain([name.to_owned(), value]))?);
+    }
+    for (name, value) in facts {
+        output::line(&format!("{name:<10}  {value}"))?;
+    }
+    let replica = |kind: &str, replica: &Replica| -> [Cell; 5] {
+        let matched = replica.matched_index.map_or("-".to_owned(), |index| index.to_string());
+        let lag = match (replica.snapshot_percent, replica.lag) {
+            (Some(percent), _) => format!("snapshot {percent} %"),
+            (None, lag) => lag.map_or("-".to_owned(), |lag| lag.to_string()),
+        };
+        let state = replica.state.map_or("-".into(), node::state);
+        [output::escaped(replica.name.as_bytes()).into(), kind.into(), state, matched.into(), lag.into()]
+    };
+    let voters = status.voters.iter().map(|one| replica("voter", one));
+    let rows: Vec<_> = voters.chain(status.learners.iter().map(|one| replica("learner", one))).collect();
+    if !rows.is_empty() {
+        output::line("")?;
+        output::table(["REPLICA", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
+    }
+    let link = |link: &Link| -> [Cell; 4] {
+        let state = if link.connected { Cell::new("connected", Tone::Good) } else { Cell::new("cut", Tone::Bad) };
+        let trip = link.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
+        [node::called(link.id, members).into(), state, trip.into(), link.last_error.as_deref().unwrap_or("").into()]
+    };
+    let rows: Vec<_> = status.network.iter().map(link).collect();
+    if !rows.is_empty() {
+        output::line("")?;
+        output::table(["STREAM TO", "STATE", "ROUND TRIP", "WHY"], &rows, true)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! `muster up`: starts a registry and some nodes on this machine as child processes.
+
+mod layout;
+mod process;
+mod ready;
+
+use std::io::{
+    IsTerminal, Write, {self},
+};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use layout::Layout;
+pub(crate) use layout::program;
+pub(crate) use process::Tied;
+use process::{Child, Ended};
+use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::failure::{Failure, Status};
+use crate::output::{
+    Format, {self},
+};
+
+/// The smallest cluster that tolerates a failure.
+const NODES: u8 = 3;
+/// More nodes are of no use on one machine.
+const MOST_NODES: u8 = 15;
+/// 10 s for a node to stop. It first answers the requests in flight and syncs its disk.
+const STOP: Duration = Duration::from_secs(10);
+
+/// Start a cluster on this machine to try it out
+///
+/// Starts a registry and some nodes, and stops them on ctrl-C. Data and logs stay in DIR, and the next `up` continues
+/// with them. All ports are open on 127.0.0.1 only. The programs `muster-registry` and `muster-node` must be in the
+/// same folder as this one, or on the PATH.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster up
+  muster up --nodes 5 --dir /tmp/five
+  muster up --base-port 0 --registry-port 0     with any free ports
+
+Node n1 has the client port 8050 and the peer port 8051, n2 has 8052 and 8053, and so on.
+A node that dies is reported but not restarted. Kill one, and watch how the others react.")]
+pub(crate) struct Up {
+    /// Number of nodes [default: as many as DIR holds, or 3]
+    #[arg(long, value_name = "N", env = "MUSTER_NODES", value_parser = clap::value_parser!(u8).range(1..=MOST_NODES as i64))]
+    nodes: Option<u8>,
+
+    /// The folder for data and logs
+    #[arg(long, value_name = "DIR", env = "MUSTER_DIR", default_value = "muster-up")]
+    dir: PathBuf,
+
+    /// Client port of the first node; the other ports follow. 0 chooses free ports at each start
+    #[arg(long, value_name = "PORT", env = "MUSTER_BASE_PORT", default_value_t = 8050)]
+    base_port: u16,
+
+    /// Port of the registry. 0 chooses a free one
+    #[arg(long, value_name = "PORT", env = "MUSTER_REGISTRY_PORT", default_value_t = 8080)]
+    registry_port: u16,
+}
+
+impl Up {
+    pub(crate) async fn run(self, cluster: &str, format: Format) -> Result<(), Failure> {
+        let held = layout::nodes_in(&self.dir);
+        let nodes = self.nodes.unwrap_or(if held == 0 { NODES } else { held });
+        if nodes < held {
+            let dir = self.dir.display();
+            let what = format!("{dir} holds {held} nodes, and {nodes} of them may not be a majority");
+            return Err(Failure::new(
+                Status::Usage,
+                format!("{what}\nStart all with --nodes {held}, or use another --dir."),
+            ));
+        }
+        let layout = Layout::plan(&self.dir, nodes, self.base_port, self.registry_port, cluster).await?;
+        // Listen for signals before the first process starts, so that none is missed.
+        let mut stop = Stop::new()?;
+        let mut children = Vec::new();
+        let started = start(&layout, &mut children, &mut stop, format).await;
+        let result = match started {
+            Ok(true) => watch(&mut children, &mut stop).await,
+            Ok(false) => Ok(()),
+            Err(failure) => Err(failure),
+        };
+        if result.is_ok() {
+            say(&format!("stopping; the data stays in {}", layout.dir.display()));
+        }
+        wind_down(children, &mut stop).await;
+        result
+    }
+}
+
+/// Ctrl-C or SIGTERM.
+struct Stop {
+    interrupt: tokio::signal::unix::Signal,
+    terminate: tokio::signal::unix::Signal,
+}
+
+impl Stop {
+    fn new() -> io::Result<Self> {
+        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+    }
+
+    async fn wait(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}
+
+/// Starts all processes and waits until they are ready. Returns false if a signal came first.
+async fn start<'a>(
+    layout: &'a Layout,
+    children: &mut Vec<Child<'a>>,
+    stop: &mut Stop,
+    format: Format,
+) -> Result<bool, Failure> {
+    for place in layout.places() {
+        children.push(Child::start(place)?);
+    }
+    let show = format == Format::Table && io::stderr().is_terminal();
+    let (ready, left) = tokio::select! {
+        ready = ready::wait(layout, children, show) => ready?,
+        () = stop.wait() => return Ok(false),
+    };
+    for name in &left {
+        let data = layout.dir.join(name);
+        say(&format!(
+            "{name} has left the cluster and was stopped. To start it as a new node, delete {}",
+            data.display()
+        ));
+    }
+    // The cluster does not use their data any more, so they may be killed.
+    children.retain(|child| !left.contains(&child.place.name));
+    introduce(layout, children, ready, format)?;
+    Ok(true)
+}
+
+/// Prints the addresses, and what to try next.
+fn introduce(layout: &Layout, children: &[Child<'_>], took: Duration, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => {
+            let shown: Vec<_> = children.iter().map(Shown::of).collect();
+            output::json(&serde_json::json!({ "processes": shown, "ready_ms": took.as_millis() as u64 }))?;
+        }
+        Format::Plain => children.iter().try_for_each(|child| output::plain(row(child)))?,
+        Format::Table => {
+            let rows: Vec<_> = children.iter().map(|child| row(child).map(output::Cell::from)).collect();
+            output::table(["NAME", "ADDRESS", "PEER PORT", "PROCESS", "LOG"], &rows, true)?;
+            output::line(&format!("\nReady after {:.1} s. {}", took.as_secs_f64(), what_next(layout, children)))?;
+        }
+    }
+    Ok(())
+}
+
+/// A process, for programs.
+#[derive(Serialize)]
+struct Shown<'a> {
+    name: &'a str,
+    http: String,
+    peer_port: Option<u16>,
+    pid: u32,
+    log: &'a Path,
+}
+
+impl<'a> Shown<'a> {
+    fn of(child: &Child<'a>) -> Self {
+        let place = child.place;
+        Self { name: &place.name, http: place.url(), peer_port: place.peer, pid: child.pid, log: &place.log }
+    }
+}
+
+fn row(child: &Child<'_>) -> [String; 5] {
+    let place = child.place;
+    let peer = place.peer.map_or("-".to_owned(), |port| port.to_string());
+    [place.name.clone(), place.url(), peer, child.pid.to_string(), place.log.display().to_string()]
+}
+
+fn what_next(layout: &Layout, children: &[Child<'_>]) -> String {
+    // The registry is the first child.
+    let other = children.get(2).or(children.last()).map_or_else(String::new, |child| child.place.url());
+    let name = layout.cluster.as_str();
+    let cluster = if name == "muster" { String::new() } else { format!(" MUSTER_CLUSTER={}", output::quoted(name)) };
+    // With the registry's address, the commands work even after any node is killed.
+    format!(
+        "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}\n  muster put greeting hello\n  curl {other}/kv/greeting\n  \
+         muster status\n  muster leader\n\nand kill the leader to see what happens. Ctrl-C stops the cluster; the data stays in {}.",
+        layout.registry.url(),
+        layout.dir.display()
+    )
+}
+
+/// Reports each process that ends, until a signal comes or none is left.
+async fn watch(children: &mut [Child<'_>], stop: &mut Stop) -> Result<(), Failure> {
+    loop {
+        let ended = tokio::select! {
+            ended = process::any_ended(children) => ended,
+            () = stop.wait() => return Ok(()),
+        };
+        match ended {
+            Some(Ended { place, how }) => say(&format!(
+                "{} has ended ({how}); the others continue. Its log is {}\n  To start it again: {}",
+                place.name,
+                place.log.display(),
+                place.command_line()
+            )),
+            None => return Err(Failure::new(Status::Failed, "all processes have ended; see their logs")),
+        }
+    }
+}
+
+/// Stops all nodes, and then the registry.
+async fn wind_down(mut children: Vec<Child<'_>>, stop: &mut Stop) {
+    let nodes = children.split_off(1.min(children.len()));
+    for group in [nodes, children] {
+        group.iter().for_each(Child::terminate);
+        let impatient = async {
+            tokio::select! {
+                () = tokio::time::sleep(STOP) => {}
+                () = stop.wait() => {}
+            }
+        };
+        process::all_ended(group, impatient).await;
+    }
+}
+
+/// Prints a message to standard error. Standard output has only the addresses, for scripts.
+pub(super) fn say(text: &str) {
+    // If standard error is closed, there is no other place for the message.
+    let _ = writeln!(io::stderr(), "muster: {text}");
+}

@@ -1,0 +1,98 @@
+//! Waits until all processes are ready, and reports which are not.
+
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use muster_client::Client;
+use muster_client::http::Registry;
+
+use super::layout::Layout;
+use super::process::{
+    Child, {self},
+};
+use crate::failure::{Failure, Status};
+
+/// 50 ms between checks.
+const LOOK: Duration = Duration::from_millis(50);
+/// 10 s between messages if there is no progress bar.
+const WORD: Duration = Duration::from_secs(10);
+/// How much of its log is shown if a process ends too early.
+const LAST_LINES: usize = 5;
+
+/// A node that has left its cluster says this, and never gets ready.
+const LEFT: &str = "has left its cluster for good";
+
+/// Waits until all processes are ready, without a limit, because a node may have much data to recover. Fails if one of
+/// them ends. Returns how long it took, and the names of the nodes that have left their cluster.
+pub(super) async fn wait(
+    layout: &Layout,
+    children: &mut [Child<'_>],
+    show: bool,
+) -> Result<(Duration, Vec<String>), Failure> {
+    let started = Instant::now();
+    let left = tokio::select! {
+        left = everyone(layout, show) => left?,
+        Some(ended) = process::any_ended(children) => {
+            let (name, log) = (&ended.place.name, &ended.place.log);
+            let what = format!("{name} ended before it was ready ({}); the others were stopped", ended.how);
+            return Err(Failure::new(Status::Failed, format!("{what}. The end of {}:\n{}", log.display(), tail(log))));
+        }
+    };
+    Ok((started.elapsed(), left))
+}
+
+async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
+    let registry = Registry::new(&layout.registry.url())?;
+    let nodes = layout.nodes.iter().map(|place| {
+        let client = Client::builder().endpoint(place.url()).discovery(false).attempt_timeout(Duration::from_secs(1));
+        Ok((place.name.as_str(), client.build()?))
+    });
+    let nodes = nodes.collect::<Result<Vec<_>, muster_client::Error>>()?;
+    let bar = if show { ProgressBar::new(1 + nodes.len() as u64) } else { ProgressBar::hidden() };
+    if let Ok(style) = ProgressStyle::with_template("{spinner} {pos}/{len} ready, {elapsed}  {wide_msg}") {
+        bar.set_style(style);
+    }
+    bar.enable_steady_tick(Duration::from_millis(100));
+    let mut said = Instant::now();
+    loop {
+        let (mut waiting, mut left) = (Vec::new(), Vec::new());
+        if !registry.readiness().await.is_ok_and(|health| health.ok) {
+            waiting.push("the registry".to_owned());
+        }
+        for (name, client) in &nodes {
+            match client.readiness().await {
+                Ok(health) if health.ok => {}
+                Ok(health) => {
+                    let failed = health.checks.values().find(|check| !check.ok);
+                    match failed.map_or("not ready", |check| check.message.as_str()) {
+                        why if why.contains(LEFT) => left.push((*name).to_owned()),
+                        why => waiting.push(format!("{name}: {why}")),
+                    }
+                }
+                Err(_) => waiting.push((*name).to_owned()),
+            }
+        }
+        if waiting.is_empty() {
+            bar.finish_and_clear();
+            return Ok(left);
+        }
+        bar.set_position((1 + nodes.len() - waiting.len()) as u64);
+        bar.set_message(format!("waiting for {}", waiting.join("; ")));
+        if !show && said.elapsed() > WORD {
+            said = Instant::now();
+            super::say(&format!("still waiting for {}", waiting.join("; ")));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+fn tail(log: &std::path::Path) -> String {
+    let text = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LAST_LINES)..]
+        .iter()
+        .map(|line| format!("  {line}"))
+        .collect::<Vec<_>>()
+        .join("\n")
+}

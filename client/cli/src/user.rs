@@ -1,0 +1,161 @@
+//! `muster user` and `muster login`
+
+use std::io::{
+    IsTerminal, {self},
+};
+
+use clap::{Args, Subcommand};
+use muster_client::Client;
+use muster_client::api::quantity::Span;
+use muster_client::api::users::Change;
+
+use crate::failure::{Failure, Status};
+use crate::output::{
+    Format, {self},
+};
+
+/// List, add or change users
+///
+/// A cluster is open until its first user exists. That user must be root, who may do everything. A new password is read
+/// from the terminal, or from the first line of standard input.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster user add root                  from now on, every request needs a user
+  export MUSTER_TOKEN=$(muster login --user root)
+  muster user add alice
+  muster user grant alice web           `muster role` defines the role web")]
+pub(crate) struct User {
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the users and their roles. This is the default
+    List,
+    /// Add a user
+    Add {
+        /// The name of the user
+        name: String,
+        /// The user logs in only with a client certificate that has this common name
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Delete a user
+    #[command(visible_alias = "delete")]
+    Del { name: String },
+    /// Set a user's password, and end that user's tokens
+    Passwd { name: String },
+    /// Give a role to a user
+    Grant { name: String, role: String },
+    /// Take a role from a user
+    Revoke { name: String, role: String },
+    /// Allow requests without a user. The users and roles stay
+    Disable,
+    /// Require a user again
+    Enable,
+}
+
+/// Exchange a password for a token
+///
+/// Prints the token. Give it to later commands with --token or MUSTER_TOKEN, and to curl as `Authorization: Bearer`. A new
+/// password ends all tokens of the user.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  export MUSTER_TOKEN=$(muster login --user alice)")]
+pub(crate) struct Login {
+    /// How long the token is valid [default: 12h]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
+}
+
+impl User {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let (done, change) = match self.command.unwrap_or(Command::List) {
+            Command::List => return list(client, format).await,
+            Command::Add { name, no_password } => {
+                let is_first = client.users().await?.users.is_empty();
+                let done =
+                    format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
+                (
+                    done,
+                    Change::AddUser { password: (!no_password).then(|| new_password(&name)).transpose()?, user: name },
+                )
+            }
+            Command::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
+            Command::Passwd { name } => (
+                format!("{name} has a new password"),
+                Change::SetPassword { password: new_password(&name)?, user: name },
+            ),
+            Command::Grant { name, role } => {
+                (format!("{name} has the role {role}"), Change::GrantRole { user: name, role })
+            }
+            Command::Revoke { name, role } => {
+                (format!("{name} no longer has the role {role}"), Change::RevokeRole { user: name, role })
+            }
+            Command::Disable => ("requests no longer need a user".to_owned(), Change::Enable(false)),
+            Command::Enable => ("every request needs a user".to_owned(), Change::Enable(true)),
+        };
+        apply(client, &change, &done, format).await
+    }
+}
+
+impl Login {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let token = client.login(self.ttl.map(|ttl| ttl.0)).await?;
+        Ok(if format == Format::Json { output::json(&token) } else { output::line(&token.token) }?)
+    }
+}
+
+/// Makes a change, and says `done`.
+pub(crate) async fn apply(client: &Client, change: &Change, done: &str, format: Format) -> Result<(), Failure> {
+    client.change_users(change).await?;
+    Ok(match format {
+        Format::Json => output::json(&serde_json::json!({ "done": done })),
+        Format::Plain => Ok(()),
+        Format::Table => output::line(done),
+    }?)
+}
+
+async fn list(client: &Client, format: Format) -> Result<(), Failure> {
+    let all = client.users().await?;
+    let mut rows = all.users.iter().map(|(name, user)| {
+        let roles = user.roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+        [name.as_str(), &roles, if user.has_password { "yes" } else { "no" }]
+            .map(|text: &str| output::escaped(text.as_bytes()))
+    });
+    match format {
+        Format::Json => output::json(&all)?,
+        Format::Plain => rows.try_for_each(output::plain)?,
+        Format::Table => {
+            if !all.users.is_empty() {
+                output::table(
+                    ["USER", "ROLES", "PASSWORD"],
+                    &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(),
+                    true,
+                )?;
+            }
+            match (all.enabled, all.users.is_empty()) {
+                (true, _) => {}
+                (false, true) => {
+                    output::line("there are no users, so requests need none; `muster user add root` changes that")?
+                }
+                (false, false) => output::line("requests need no user; `muster user enable` changes that")?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn new_password(name: &str) -> Result<String, Failure> {
+    if !io::stdin().is_terminal() {
+        let line = io::stdin().lines().next().transpose()?;
+        return line
+            .ok_or_else(|| Failure::new(Status::Usage, "standard input is empty; it must hold the new password"));
+    }
+    let password = rpassword::prompt_password(format!("New password of {name}: "))?;
+    match rpassword::prompt_password("Again: ")? == password {
+        true => Ok(password),
+        false => Err(Failure::new(Status::Failed, "the passwords differ; nothing was changed")),
+    }
+}

@@ -1,0 +1,159 @@
+//! `muster wait`
+
+use std::num::NonZeroUsize;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::cluster::MemberState;
+use muster_client::api::quantity::Span;
+use muster_common::flags;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::node;
+use crate::output::{
+    Format, {self},
+};
+
+/// 30 s: gossip usually declares a dead member failed within 6 s, and after 26 s at the latest.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
+const LOOK: Duration = Duration::from_secs(2);
+/// 100 ms between looks.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Wait until a condition of the cluster holds
+///
+/// Prints one line when it does. When the time is over, it says what it saw last, and exits with 4. It exits with 3 if
+/// NODE is no member, and with 5 if there is no leader or no node answers.
+#[derive(Debug, Args)]
+#[command(after_help = "Conditions:
+  leader           a node leads
+  leader=NODE      this node leads
+  members=N        exactly N members are alive
+  voters=N         exactly N members vote, all of them are alive, and one leads
+  down=NODE        this member has failed or left
+  key=KEY          the key exists
+  key=KEY=VALUE    the key has this value
+
+Examples:
+  muster up & muster wait voters=3
+  muster wait down=n3 --timeout 1m
+
+`muster ready` checks one node or registry without waiting.")]
+pub(crate) struct Wait {
+    /// What to wait for; see below
+    condition: String,
+}
+
+#[derive(Debug)]
+enum Condition {
+    Leader(Option<String>),
+    Members(usize),
+    Voters(usize),
+    Down(String),
+    Key(Key, Option<String>),
+}
+
+impl Wait {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
+        let client = connect.client_within(LOOK)?;
+        let patience = connect.timeout_or(PATIENCE);
+        let deadline = Instant::now() + patience;
+        let mut last = Failure::new(Status::NoNode, "no node has answered");
+        let seen = loop {
+            match timeout_at(deadline, condition.look(&client)).await {
+                Ok(Ok((true, seen))) => break seen,
+                Ok(Ok((false, seen))) => last = Failure::new(Status::ConditionNotMet, seen),
+                Ok(Err(failure)) if failure.is_usage() => return Err(failure),
+                Ok(Err(failure)) => last = failure,
+                Err(_) => return Err(last.after(&format!("waited {} for {}", Span(patience), self.condition))),
+            }
+            sleep(PAUSE).await;
+        };
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "condition": self.condition, "seen": seen }))?,
+            Format::Plain | Format::Table => output::line(&seen)?,
+        }
+        Ok(())
+    }
+}
+
+impl Condition {
+    /// Whether the condition holds, and what there is to see.
+    async fn look(&self, client: &Client) -> Result<(bool, String), Failure> {
+        let (holds, seen) = match self {
+            Self::Leader(node) => {
+                let wanted = match node {
+                    Some(node) => Some(node::resolve(node, &client.members().await?.members)?.id),
+                    None => None,
+                };
+                let leader = client.leader().await?;
+                (wanted.is_none_or(|id| id == leader.id), format!("{} leads", leader.name))
+            }
+            Self::Members(number) => {
+                let mut members = client.members().await?.members;
+                members.retain(|member| !is_down(member.state));
+                let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+                let alive = output::count(names.len(), "member is alive", "members are alive");
+                (names.len() == *number, format!("{alive}: {}", names.join(", ")))
+            }
+            Self::Voters(number) => {
+                client.leader().await?;
+                let status = client.status().await?;
+                let names: Vec<&str> = status.voters.iter().map(|voter| voter.name.as_str()).collect();
+                let vote = output::count(names.len(), "member votes", "members vote");
+                let spare = status.failures_tolerated as usize;
+                let tolerated = output::count(spare, "failure is tolerated", "failures are tolerated");
+                // Fewer are tolerated while a voter is down, and until the change to these voters is committed.
+                let complete = names.len() == *number && spare == (number - 1) / 2;
+                (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
+            }
+            Self::Down(node) => {
+                let members = client.members().await?.members;
+                let member = node::resolve(node, &members)?;
+                (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
+            }
+            Self::Key(key, wanted) => match client.get(key).linearizable().await? {
+                Some(entry) => {
+                    let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
+                    (holds, format!("the value of {key} is {}", output::cell(&entry.value)))
+                }
+                None => (false, format!("there is no key {key}")),
+            },
+        };
+        Ok((holds, output::escaped(seen.as_bytes())))
+    }
+}
+
+/// A suspect member may still be alive.
+fn is_down(state: MemberState) -> bool {
+    matches!(state, MemberState::Failed | MemberState::Left)
+}
+
+impl FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = |text: &str| flags::count::<NonZeroUsize>(text).map(NonZeroUsize::get);
+        match text.split_once('=') {
+            None if text == "leader" => Ok(Self::Leader(None)),
+            Some(("leader", node)) if !node.is_empty() => Ok(Self::Leader(Some(node.to_owned()))),
+            Some(("members", text)) => number(text).map(Self::Members),
+            Some(("voters", text)) => number(text).map(Self::Voters),
+            Some(("down", node)) if !node.is_empty() => Ok(Self::Down(node.to_owned())),
+            Some(("key", pair)) => {
+                let (key, value) =
+                    pair.split_once('=').map_or((pair, None), |(key, value)| (key, Some(value.to_owned())));
+                Key::new(key).map(|key| Self::Key(key, value)).map_err(|error| error.to_string())
+            }
+            _ => Err("`muster wait --help` lists the conditions".to_owned()),
+        }
+        .map_err(|why| format!("invalid condition `{text}`: {why}"))
+    }
+}

@@ -1,0 +1,113 @@
+//! The log keyspace, `/kv`.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::Key;
+use crate::lease::LeaseId;
+
+/// The bytes of a value. In JSON they are base64 (standard alphabet, with padding).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Value(pub Bytes);
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(deserializer)?);
+        bytes.map(|bytes| Self(bytes.into())).map_err(|_| serde::de::Error::custom("invalid base64"))
+    }
+}
+
+/// Answer to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutAnswer {
+    /// The decoded key.
+    pub key: Key,
+    /// The revision of this write.
+    pub revision: u64,
+    /// Whether the key was absent before.
+    pub created: bool,
+}
+
+/// Answer to `DELETE /kv/{key}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteAnswer {
+    /// The decoded key.
+    pub key: Key,
+    /// The revision of this write. If the key was absent, the revision of the store: the delete takes none.
+    pub revision: u64,
+    /// Whether the key existed.
+    pub existed: bool,
+}
+
+/// Answer to `DELETE /kv?prefix=P`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefixDeleteAnswer {
+    /// The revision of this write. If it found no key, the revision of the store.
+    pub revision: u64,
+    /// How many keys were deleted.
+    pub deleted: u64,
+}
+
+/// Answer to `GET /kv?prefix=P`: one page of a consistent snapshot, in byte order of the keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The revision of the snapshot. Send it as `revision` for the next page.
+    pub revision: u64,
+    /// The keys and their values.
+    pub items: Vec<Item>,
+    /// The `start_after` of the next page; `null` on the last page.
+    pub next: Option<Key>,
+}
+
+/// A key as it was at some revision.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Item {
+    /// The key.
+    pub key: Key,
+    /// The value; absent with `keys_only=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// The `Content-Type` that the value was written with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    /// The revision that created the key.
+    pub create_revision: u64,
+    /// The revision that last wrote it. `If-Match` compares it.
+    pub modify_revision: u64,
+    /// The number of writes since the key was created, from 1. Releases up to 3.0 did not count.
+    #[serde(default)]
+    pub version: u64,
+    /// The lease with which the key ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseId>,
+}
+
+/// Body of `POST /compact`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Compact {
+    /// The oldest revision to keep.
+    pub revision: u64,
+}
+
+/// Answer to `POST /compact`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compacted {
+    /// The oldest revision that can be read. It is higher than the requested one after an earlier compaction.
+    pub oldest_revision: u64,
+}
+
+/// The number of keys of a page without `limit`.
+pub const DEFAULT_PAGE: usize = 100;
+/// The largest number of keys of a page.
+pub const MAX_PAGE: usize = 1_000;
+/// The largest size of a page, which a client must hold in memory.
+pub const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;

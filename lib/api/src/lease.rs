@@ -1,0 +1,137 @@
+//! Leases and locks: `/leases` and `/locks/{name}`.
+
+use std::fmt;
+use std::num::NonZeroU64;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::Key;
+use crate::kv::Value;
+use crate::quantity::Span;
+
+/// One second. A shorter lease would end during every election.
+pub const MIN_TTL: Duration = Duration::from_secs(1);
+/// Ten years.
+pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+
+/// The id of a lease. As text and in JSON it has 16 hexadecimal digits, because JavaScript rounds large numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub NonZeroU64);
+
+/// A text is not a [`LeaseId`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid lease id `{0:.40}`: write the 16 hexadecimal digits that the grant returned")]
+pub struct LeaseIdError(String);
+
+impl FromStr for LeaseId {
+    type Err = LeaseIdError;
+
+    fn from_str(text: &str) -> Result<Self, LeaseIdError> {
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| !text.starts_with('+'));
+        id.and_then(NonZeroU64::new).map(Self).ok_or_else(|| LeaseIdError(text.to_owned()))
+    }
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl Serialize for LeaseId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() { serializer.collect_str(self) } else { self.0.serialize(serializer) }
+    }
+}
+
+impl<'de> Deserialize<'de> for LeaseId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match deserializer.is_human_readable() {
+            true => String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom),
+            false => NonZeroU64::deserialize(deserializer).map(Self),
+        }
+    }
+}
+
+/// Body of `POST /leases`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Grant {
+    /// How long the lease lives after the grant and after each renewal, [`MIN_TTL`] to [`MAX_TTL`].
+    pub ttl: Span,
+}
+
+/// Answer to `POST /leases` and `POST /leases/{id}/renew`. The lease lives for at least `ttl` from the moment when the
+/// client sent the request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Granted {
+    /// The lease.
+    pub id: LeaseId,
+    /// Its time to live.
+    pub ttl: Span,
+}
+
+/// Answer to `GET /leases/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseInfo {
+    /// The lease.
+    pub id: LeaseId,
+    /// Its time to live.
+    pub ttl: Span,
+    /// The milliseconds that are left without a renewal. A change of leader may add some.
+    pub remaining_ms: u64,
+    /// The keys that end with it, in byte order; up to [`MAX_PAGE`](super::kv::MAX_PAGE).
+    pub keys: Vec<Key>,
+    /// The `start_after` for the following keys; `null` if there are none.
+    pub next: Option<Key>,
+}
+
+/// Answer to `DELETE /leases/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revoked {
+    /// The revision that deleted the keys. If the lease had none, the revision of the store.
+    pub revision: u64,
+    /// How many keys were deleted.
+    pub deleted: u64,
+}
+
+/// Body of `POST /locks/{name}`. It has either `ttl` or `lease`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Acquire {
+    /// The node grants a lease with this time to live, and renews it during the wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Span>,
+    /// A lease that the client renews. After a 409 it keeps its place in the queue, so the client can ask again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseId>,
+    /// How long to wait for other holders, up to a minute. Without it the node does not wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Span>,
+    /// Tells other clients about the holder, for example its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// The same as UTF-8 text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+}
+
+/// Answer to `POST` and `GET /locks/{name}`: the holder of a lock.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The fencing token. Each holder has a higher one than all before it.
+    pub token: u64,
+    /// The lock ends with this lease.
+    pub lease: LeaseId,
+    /// The holder's key in `/kv`. Its create revision is the token, so a transaction can check that the lock is held.
+    pub key: Key,
+    /// The value that the holder gave.
+    pub value: Value,
+}
+
+/// The prefix in `/kv` under which the holder of a lock and the clients that wait for it have a key each.
+pub fn lock_prefix(name: &Key) -> String {
+    format!("_locks/{}/", name.to_path())
+}

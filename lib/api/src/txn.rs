@@ -1,0 +1,258 @@
+//! Transactions: `POST /txn`.
+//!
+//! ```json
+//! {"if":   [{"key": "stock", "revision": 41}],
+//!  "then": [{"put": {"key": "stock", "text": "6"}}, {"delete": {"key": "orders/17"}}],
+//!  "else": [{"get": {"key": "stock"}}]}
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+use crate::Key;
+use crate::kv::{Item, Page, Value};
+use crate::lease::LeaseId;
+use crate::quantity::Span;
+
+/// Body of `POST /txn`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Txn {
+    /// The conditions. They see the keys as they are before the transaction.
+    #[serde(rename = "if")]
+    pub conditions: Vec<Condition>,
+    /// The operations if all conditions hold. Each one sees the writes before it.
+    pub then: Vec<Operation>,
+    /// The operations if a condition does not hold.
+    #[serde(rename = "else")]
+    pub otherwise: Vec<Operation>,
+}
+
+/// A condition. It has `key` or `prefix`, and exactly one field to compare.
+///
+/// The revisions and the version of an absent key are 0. A condition on its value never holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Condition {
+    /// The key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<Key>,
+    /// The condition must hold for every key with this prefix. Without any such key, it is checked as for an absent key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Key>,
+    /// Whether the key exists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exists: Option<bool>,
+    /// The revision that last wrote the key.
+    #[serde(skip_serializing_if = "Option::is_none", alias = "modify_revision")]
+    pub revision: Option<u64>,
+    /// The revision that created the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub create_revision: Option<u64>,
+    /// The number of writes since the key was created.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// The lease of the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseId>,
+    /// The value. Values are ordered by their bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// The value as UTF-8 text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// How the key's field must relate to the given one.
+    pub is: Relation,
+}
+
+/// How a key's field must relate to the one in a [`Condition`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Relation {
+    /// They are equal.
+    #[default]
+    Equal,
+    /// They differ.
+    NotEqual,
+    /// The key's field is less.
+    Less,
+    /// The key's field is greater.
+    Greater,
+}
+
+/// An operation of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Operation {
+    /// Writes a key. No other operation of the branch may write or delete that key.
+    Put(Put),
+    /// Deletes a key.
+    Delete {
+        /// The key.
+        key: Key,
+    },
+    /// Deletes all keys with a prefix.
+    DeletePrefix {
+        /// The prefix.
+        prefix: Key,
+        /// Confirms an empty prefix, which deletes every key.
+        #[serde(default)]
+        all: bool,
+    },
+    /// Reads a key.
+    Get {
+        /// The key.
+        key: Key,
+    },
+    /// Reads a page of keys.
+    List(List),
+}
+
+/// The arguments of [`Operation::Put`]. It has `value` or `text`, and at most one of `ttl` and `lease`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Put {
+    /// The key.
+    pub key: Key,
+    /// The value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// The value as UTF-8 text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// The `Content-Type` for reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    /// The key is deleted this long after the write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Span>,
+    /// The key is deleted when this lease ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseId>,
+}
+
+/// The arguments of [`Operation::List`], as those of `GET /kv`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct List {
+    /// Only keys with this prefix.
+    pub prefix: Key,
+    /// Only keys after this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_after: Option<Key>,
+    /// The most keys, 1 to [`MAX_PAGE`](super::kv::MAX_PAGE). Default: [`DEFAULT_PAGE`](super::kv::DEFAULT_PAGE).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
+    /// Leaves the values out.
+    pub keys_only: bool,
+}
+
+/// Answer to `POST /txn`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TxnAnswer {
+    /// Whether all conditions held.
+    pub succeeded: bool,
+    /// The revision of all its writes. If it changed nothing, the revision at which it read.
+    pub revision: u64,
+    /// One result for each operation of the branch that ran.
+    pub results: Vec<OperationResult>,
+}
+
+/// The result of an [`Operation`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationResult {
+    /// Of a put.
+    Put {
+        /// Whether the key was absent before.
+        created: bool,
+    },
+    /// Of a delete.
+    Delete {
+        /// Whether the key existed.
+        existed: bool,
+    },
+    /// Of a prefix delete.
+    DeletePrefix {
+        /// How many keys were deleted.
+        deleted: u64,
+    },
+    /// Of a get; `null` if the key is absent.
+    Get(Option<Item>),
+    /// Of a list.
+    List(Page),
+}
+
+impl Condition {
+    fn on(key: impl Into<Key>) -> Self {
+        Self { key: Some(key.into()), ..Self::default() }
+    }
+
+    /// The key exists.
+    pub fn exists(key: impl Into<Key>) -> Self {
+        Self { exists: Some(true), ..Self::on(key) }
+    }
+
+    /// The key is absent.
+    pub fn absent(key: impl Into<Key>) -> Self {
+        Self { exists: Some(false), ..Self::on(key) }
+    }
+
+    /// This revision was the last to write the key.
+    pub fn revision(key: impl Into<Key>, revision: u64) -> Self {
+        Self { revision: Some(revision), ..Self::on(key) }
+    }
+
+    /// This revision created the key.
+    pub fn create_revision(key: impl Into<Key>, revision: u64) -> Self {
+        Self { create_revision: Some(revision), ..Self::on(key) }
+    }
+
+    /// The key was written this many times since it was created.
+    pub fn version(key: impl Into<Key>, version: u64) -> Self {
+        Self { version: Some(version), ..Self::on(key) }
+    }
+
+    /// The key has this value.
+    pub fn value(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
+        Self { value: Some(Value(value.into().into())), ..Self::on(key) }
+    }
+
+    /// Compares by another relation than equality.
+    pub fn is(self, relation: Relation) -> Self {
+        Self { is: relation, ..self }
+    }
+}
+
+impl Put {
+    /// A put without options.
+    pub fn new(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
+        Self { key: key.into(), value: Some(Value(value.into().into())), ..Self::default() }
+    }
+}
+
+impl Operation {
+    /// Writes a key. For a lease or a content type, fill in a [`Put`].
+    pub fn put(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
+        Self::Put(Put::new(key, value))
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl Into<Key>) -> Self {
+        Self::Delete { key: key.into() }
+    }
+
+    /// Deletes all keys with a prefix, which must not be empty.
+    pub fn delete_prefix(prefix: impl Into<Key>) -> Self {
+        Self::DeletePrefix { prefix: prefix.into(), all: false }
+    }
+
+    /// Reads a key.
+    pub fn get(key: impl Into<Key>) -> Self {
+        Self::Get { key: key.into() }
+    }
+
+    /// Reads the first page of the keys with a prefix.
+    pub fn list(prefix: impl Into<Key>) -> Self {
+        Self::List(List { prefix: prefix.into(), ..List::default() })
+    }
+}

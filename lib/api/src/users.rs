@@ -1,0 +1,169 @@
+//! Users and roles: `/users` and `/login`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Key;
+use crate::quantity::Span;
+
+/// The name of the role that may do everything, and of the first user.
+pub const ROOT: &str = "root";
+
+/// Answer to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Users {
+    /// Whether requests need a user.
+    pub enabled: bool,
+    /// The users, by name.
+    pub users: BTreeMap<String, User>,
+    /// The permissions of each role.
+    pub roles: BTreeMap<String, Vec<Permission>>,
+}
+
+/// A user.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The user's roles.
+    pub roles: BTreeSet<String>,
+    /// False if the user can log in only with a client certificate.
+    pub has_password: bool,
+}
+
+/// The right to use some keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Permission {
+    /// Whether it allows reads, writes or both.
+    pub access: Access,
+    /// The keys.
+    pub keys: Scope,
+    /// Their keyspace.
+    #[serde(default)]
+    pub keyspace: Space,
+}
+
+/// The kind of access that a permission allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Access {
+    /// Reads, listings, watches and conditions.
+    Read,
+    /// Puts and deletes.
+    Write,
+    /// Both.
+    ReadWrite,
+}
+
+/// A keyspace.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Space {
+    /// The log keyspace: `/kv`, and etcd's API.
+    #[default]
+    Kv,
+    /// The ring keyspace: `/d`.
+    Ring,
+}
+
+/// The keys of a permission.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum Scope {
+    /// One key.
+    Key(Key),
+    /// The keys with a prefix. The empty prefix means all keys.
+    Prefix(Key),
+    /// The keys from `start` up to `end`.
+    Range {
+        /// The first key.
+        start: Key,
+        /// The first key that is outside; `None`: there is none.
+        end: Option<Key>,
+    },
+}
+
+/// Body of `POST /users`, such as `{"grant_role":{"user":"alice","role":"web"}}`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[allow(missing_docs, reason = "the fields are the names of a user and a role, a password and a permission")]
+pub enum Change {
+    /// Adds a user. The first one must be [`ROOT`]; from then on, requests need a user. A password has 1 to 72 bytes.
+    AddUser { user: String, password: Option<String> },
+    /// Deletes a user.
+    DeleteUser { user: String },
+    /// Sets a user's password, and ends that user's tokens.
+    SetPassword { user: String, password: String },
+    /// Gives a role to a user.
+    GrantRole { user: String, role: String },
+    /// Takes a role from a user.
+    RevokeRole { user: String, role: String },
+    /// Adds a role without permissions.
+    AddRole { role: String },
+    /// Deletes a role, and takes it from all users.
+    DeleteRole { role: String },
+    /// Gives a permission to a role. It replaces one for the same keys.
+    Allow { role: String, permission: Permission },
+    /// Takes the permission for exactly these keys from a role.
+    Disallow {
+        role: String,
+        keys: Scope,
+        #[serde(default)]
+        keyspace: Space,
+    },
+    /// Sets whether requests need a user. Users and roles stay.
+    Enable(bool),
+}
+
+/// Body of `POST /login`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TokenRequest {
+    /// How long the token is valid: 12 hours by default, and at most 365 days.
+    pub ttl: Option<Span>,
+}
+
+/// Answer to `POST /login`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// For `Authorization: Bearer`. Every node accepts it.
+    pub token: String,
+    /// How long it is valid.
+    pub ttl: Span,
+}
+
+/// Shows no password.
+impl fmt::Debug for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Change")
+    }
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::ReadWrite => "read and write",
+        })
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Key(key) => write!(f, "the key {key:?}"),
+            Self::Prefix(prefix) if prefix.as_bytes().is_empty() => f.write_str("all keys"),
+            Self::Prefix(prefix) => write!(f, "the prefix {prefix:?}"),
+            Self::Range { start, end: None } => write!(f, "the keys from {start:?} on"),
+            Self::Range { start, end: Some(end) } => write!(f, "the keys from {start:?} up to {end:?}"),
+        }
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}{}", self.access, self.keys, if self.keyspace == Space::Ring { " of the ring" } else { "" })
+    }
+}

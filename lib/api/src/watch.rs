@@ -1,0 +1,70 @@
+//! Changes of keys: `/watch` and `/history/{key}`.
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::kv::Item;
+
+/// A change of one key. It is the `data` of the Server-Sent Events `put` and `delete`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Whether the key was written or deleted.
+    #[serde(rename = "type")]
+    pub kind: EventKind,
+    /// The key after the change. `modify_revision` is the revision of the change. After a delete there is no value, and
+    /// the other numbers are 0.
+    #[serde(flatten)]
+    pub item: Item,
+    /// The key before the change, with `previous=true`; absent if the change created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Item>,
+}
+
+impl Event {
+    /// The revision of the change.
+    pub fn revision(&self) -> u64 {
+        self.item.modify_revision
+    }
+
+    /// The new value; `None` after a delete.
+    pub fn value(&self) -> Option<&[u8]> {
+        self.item.value.as_ref().map(|value| &value.0[..])
+    }
+}
+
+/// The kind of an [`Event`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    /// The key was written.
+    Put,
+    /// The key was deleted, or its lease has ended.
+    Delete,
+}
+
+/// The `data` of the Server-Sent Event `progress`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The watch has sent all its events up to this revision.
+    pub revision: u64,
+    /// The leader that the node follows. Without one, the node may miss writes until it is in contact again.
+    pub leader: Option<Uuid>,
+}
+
+/// Answer to `GET /watch?wait=D`, the long poll.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Events {
+    /// The `from` of the next poll.
+    pub next: u64,
+    /// The events of whole revisions, oldest first. Empty if `wait` has passed.
+    pub events: Vec<Event>,
+}
+
+/// Answer to `GET /history/{key}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The changes of the key, newest first.
+    pub events: Vec<Event>,
+    /// The `revision` of the next page; `null` if the history has no older change.
+    pub next: Option<u64>,
+}

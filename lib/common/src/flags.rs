@@ -1,0 +1,242 @@
+//! Flags from the command line, the environment and a TOML file.
+//!
+//! A flag beats the environment, the environment beats the file, the file beats the default. An empty variable counts
+//! as unset. A list (`value_delimiter`) may have spaces around its values and a comma at its end. An empty list on the
+//! command line is an error, because it usually comes from an unset shell variable.
+//!
+//! clap orders the sources: the values of the file become each flag's default values.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use clap::builder::Resettable;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
+
+/// Parses this process's command line over its environment over the file that `--config` (or `MUSTER_CONFIG`) names.
+///
+/// `T` must have an argument with the id `config` that holds a path. Keys of the file are the long names of the flags;
+/// `_` may stand for `-`, and a list repeats a repeatable flag. After a usage error, such as an unknown key in the
+/// file, the message goes to standard error and the process exits with status 2. `--help` and `--version` exit with 0.
+pub fn parse<T: CommandFactory + FromArgMatches>() -> T {
+    try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
+}
+
+/// [`parse`] over given arguments (the first is the program's name), returning the error.
+pub fn try_parse<T: CommandFactory + FromArgMatches>(
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<T, clap::Error> {
+    let mut command = without_empty_variables(T::command());
+    let args = with_tidy_lists(&mut command, args)?;
+    if let Some((path, source)) = config_path(&command, &args) {
+        command = with_file(command, &path, source)?;
+    }
+    command = with_lists_of_environment(command);
+    let matches = command.clone().try_get_matches_from(args)?;
+    T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+}
+
+/// Parses a value that counts something and cannot be zero, in words that say what to write instead.
+pub fn count<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "write a whole number from 1".to_owned())
+}
+
+/// A compose file sets `MUSTER_JOIN=` when the variable behind it is unset.
+fn without_empty_variables(command: Command) -> Command {
+    let is_empty = |arg: &Arg| variable(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
+    command
+        .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
+        .mut_subcommands(without_empty_variables)
+}
+
+fn variable(arg: &Arg) -> Option<OsString> {
+    std::env::var_os(arg.get_env()?)
+}
+
+fn values(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|value| !value.is_empty())
+}
+
+/// Writes `--join "a, b,"` as `--join=a,b`, and refuses a list without values.
+fn with_tidy_lists(
+    command: &mut Command,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<Vec<OsString>, clap::Error> {
+    let takes_list = |flag: &str| {
+        let is_it = |arg: &Arg| match flag.strip_prefix("--") {
+            Some(long) => arg.get_long() == Some(long),
+            None => arg.get_short().is_some_and(|short| flag.chars().eq(['-', short])),
+        };
+        command.get_arguments().any(|arg| arg.get_value_delimiter().is_some() && is_it(arg))
+    };
+    let (mut tidy, mut args) = (Vec::new(), args.into_iter());
+    while let Some(word) = args.next() {
+        let text = word.to_string_lossy().into_owned();
+        let (flag, value) = text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));
+        // The first documents wrote `-ra URL`, which clap would read as `-r a URL`.
+        let flag = if flag == "-ra" { "--registry-address" } else { flag };
+        if flag == "--" {
+            tidy.push(word);
+            break;
+        }
+        if !takes_list(flag) {
+            tidy.push(word);
+            continue;
+        }
+        let Some(list) = value.map(OsString::from).or_else(|| args.next()) else {
+            tidy.push(word);
+            break;
+        };
+        let list = values(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
+        if list.is_empty() {
+            let why = format!("the value of {flag} is empty; write one, or leave {flag} out");
+            return Err(command.error(ErrorKind::InvalidValue, why));
+        }
+        tidy.push(format!("{flag}={list}").into());
+    }
+    tidy.extend(args);
+    Ok(tidy)
+}
+
+/// Puts lists from the environment over those of the file. clap would split them at their commas and nothing else.
+fn with_lists_of_environment(command: Command) -> Command {
+    command.mut_args(|arg| match variable(&arg).filter(|_| arg.get_value_delimiter().is_some()) {
+        Some(list) => {
+            let list: Vec<String> = values(&list.to_string_lossy()).map(str::to_owned).collect();
+            arg.env(Resettable::Reset).default_values(list)
+        }
+        None => arg,
+    })
+}
+
+/// Where the file is, read before the real parse so that its values can become defaults of that parse.
+fn config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
+    let lenient = command.clone().ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
+    // A variable that is refused would hide those behind it.
+    let lenient = lenient.mut_args(|arg| if arg.get_id() == "config" { arg } else { arg.env(Resettable::Reset) });
+    let matches = lenient.try_get_matches_from(args).ok()?;
+    let path = matches.try_get_one::<PathBuf>("config").ok().flatten().cloned()?;
+    Some((path, matches.value_source("config")?))
+}
+
+fn with_file(mut command: Command, path: &Path, source: ValueSource) -> Result<Command, clap::Error> {
+    let refuse = |command: &mut Command, why: String| {
+        command.error(ErrorKind::ValueValidation, format!("configuration file {}: {why}", path.display()))
+    };
+    let text = std::fs::read_to_string(path).map_err(|error| refuse(&mut command, error.to_string()))?;
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| refuse(&mut command, error.to_string()))?;
+    for (key, value) in table {
+        let long = key.replace('_', "-");
+        let known = command.get_arguments().find(|arg| arg.get_long() == Some(&long) && long != "config");
+        let Some(id) = known.map(|arg| arg.get_id().clone()) else {
+            // In a container, for example, all programs have the environment of the one that it is there for.
+            let hint = match source {
+                ValueSource::EnvVariable => "; if the file is another program's, add --config /dev/null",
+                _ => "",
+            };
+            return Err(refuse(&mut command, format!("there is no flag --{long}{hint}")));
+        };
+        let Some(values) = scalars(value) else {
+            return Err(refuse(
+                &mut command,
+                format!("`{key}` must be a text, a number, true or false, or a list of them"),
+            ));
+        };
+        command = command.mut_arg(id, |arg| {
+            let values = match arg.get_value_delimiter() {
+                Some(_) => values.iter().flat_map(|list| self::values(list)).map(str::to_owned).collect(),
+                None => values,
+            };
+            arg.default_values(values).required(false)
+        });
+    }
+    Ok(command)
+}
+
+fn scalars(value: toml::Value) -> Option<Vec<String>> {
+    use toml::Value;
+    match value {
+        Value::String(text) => Some(vec![text]),
+        Value::Integer(number) => Some(vec![number.to_string()]),
+        Value::Float(number) => Some(vec![number.to_string()]),
+        Value::Boolean(flag) => Some(vec![flag.to_string()]),
+        Value::Datetime(_) | Value::Table(_) => None,
+        Value::Array(items) => items
+            .into_iter()
+            .map(|item| scalars(item).and_then(|mut one| if one.len() == 1 { one.pop() } else { None }))
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser, Debug)]
+    #[command(name = "probe")]
+    struct Probe {
+        #[arg(long, env = "MUSTER_TEST_FLAGS_CONFIG")]
+        config: Option<PathBuf>,
+        #[arg(long, default_value = "default")]
+        name: String,
+        #[arg(long, short, value_delimiter = ',')]
+        join: Vec<String>,
+        words: Vec<String>,
+    }
+
+    fn file(text: &str) -> tempfile::NamedTempFile {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        file
+    }
+
+    fn run(file: &tempfile::NamedTempFile, more: &[&str]) -> Result<Probe, clap::Error> {
+        let mut args: Vec<OsString> = vec!["probe".into(), "--config".into(), file.path().into()];
+        args.extend(more.iter().map(OsString::from));
+        try_parse(args)
+    }
+
+    #[test]
+    fn the_file_beats_the_default_and_a_flag_beats_the_file() {
+        let file = file("name = 'file'\njoin = ['a:1', 'b:2']");
+        let plain = run(&file, &[]).unwrap();
+        assert_eq!((plain.name.as_str(), plain.join.len()), ("file", 2));
+        let flagged = run(&file, &["--name", "flag", "--join", "c:3"]).unwrap();
+        assert_eq!((flagged.name.as_str(), flagged.join), ("flag", vec!["c:3".to_owned()]));
+    }
+
+    #[test]
+    fn a_list_may_have_spaces_and_a_comma_at_its_end() {
+        let file = file("join = 'a:1, b:2,'");
+        assert_eq!(run(&file, &[]).unwrap().join, ["a:1", "b:2"]);
+        for words in [&["--join", "a:1, b:2"][..], &["--join=a:1,b:2,"], &["-j", " a:1", "-j=b:2 ,"]] {
+            assert_eq!(run(&file, words).unwrap().join, ["a:1", "b:2"], "{words:?}");
+        }
+        let others = run(&file, &["--name", "a, b,", "--", "--join", "c,"]).unwrap();
+        assert_eq!((others.name.as_str(), others.words), ("a, b,", vec!["--join".to_owned(), "c,".to_owned()]));
+    }
+
+    #[test]
+    fn an_empty_list_on_the_command_line_is_refused() {
+        let file = file("join = 'a:1'");
+        for words in [&["--join", ""][..], &["--join="], &["--join", " , "], &["-j", ""], &["--join", "b:2", "-j="]] {
+            let refused = run(&file, words).unwrap_err();
+            assert_eq!(refused.exit_code(), 2, "{words:?}");
+            assert!(refused.to_string().contains("is empty"), "{words:?}: {refused}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_key_a_wrong_type_and_a_missing_file_are_refused_by_name() {
+        assert!(run(&file("nmae = 'x'"), &[]).unwrap_err().to_string().contains("--nmae"));
+        assert!(run(&file("[name]\nx = 1"), &[]).unwrap_err().to_string().contains("`name`"));
+        let gone = try_parse::<Probe>(["probe", "--config", "/nonexistent/muster.toml"].map(OsString::from));
+        assert!(gone.unwrap_err().to_string().contains("/nonexistent/muster.toml"));
+    }
+}

@@ -1,0 +1,147 @@
+//! Responses without an end, such as Server-Sent Events.
+//!
+//! actix keeps 20 KiB for each connection, and does not notice a client that leaves. So it sends only the head of such a
+//! response. Then it is dropped, and a small loop writes the body to the socket. In HTTP/2, `bridge` sends it.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::io::{
+    IoSlice, {self},
+};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use actix_web::body::{BodySize, MessageBody};
+use actix_web::http::Version;
+use actix_web::web::Bytes;
+use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
+use futures_util::StreamExt;
+use futures_util::stream::{
+    LocalBoxStream, {self},
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::tls::{
+    Socket, {self},
+};
+use crate::{Outgoing, Parts};
+
+/// The body of an endless response.
+pub(crate) struct Endless {
+    pub(crate) messages: LocalBoxStream<'static, Parts>,
+    /// The budget of the messages. It decides how long the client may leave them unread.
+    pub(crate) outgoing: Outgoing,
+}
+
+thread_local! {
+    /// actix has just polled this body. Its connection takes it from here before the thread does anything else.
+    static BEGUN: Cell<Option<Endless>> = const { Cell::new(None) };
+    /// How many more such responses this worker takes.
+    static ROOM: Cell<usize> = const { Cell::new(0) };
+}
+
+/// This worker has too many endless responses. The client may try again later, or on another server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TooManyStreams;
+
+/// A response that sends messages until the client leaves. Call it in a handler. No message may be empty.
+///
+/// In HTTP/1.1, each message is one chunk. Clients of etcd's JSON gateway parse chunk by chunk. And without chunks,
+/// Python's `requests` waits until its buffer is full.
+///
+/// # Errors
+/// When such responses take three quarters of the worker's connections. The rest is for other requests.
+pub fn endless(
+    request: &HttpRequest,
+    mut head: HttpResponseBuilder,
+    outgoing: &Outgoing,
+    messages: LocalBoxStream<'static, Parts>,
+) -> Result<HttpResponse, TooManyStreams> {
+    let outgoing = outgoing.clone();
+    if request.version() == Version::HTTP_2 {
+        head.extensions_mut().insert(Endless { messages, outgoing });
+        return Ok(head.body(Body(None)));
+    }
+    ROOM.set(ROOM.get().checked_sub(1).ok_or(TooManyStreams)?);
+    let place = Place;
+    let messages = messages.inspect(move |_| _ = &place);
+    let has_chunks = request.version() == Version::HTTP_11;
+    let messages = match has_chunks {
+        true => messages.chain(stream::iter([Parts::new()])).map(chunk).boxed_local(),
+        false => messages.boxed_local(),
+    };
+    let mut response = head.force_close().body(Body(Some(Endless { messages, outgoing })));
+    response.head_mut().no_chunking(!has_chunks);
+    Ok(response)
+}
+
+fn chunk(mut message: Parts) -> Parts {
+    let length: usize = message.iter().map(Bytes::len).sum();
+    message.insert(0, format!("{length:x}\r\n").into());
+    message.push(Bytes::from_static(b"\r\n"));
+    message
+}
+
+/// Sets the room of this worker, which serves up to so many connections.
+pub(crate) fn make_room(connections: usize) {
+    ROOM.set(connections - connections / 4);
+}
+
+/// The body that actix has polled last, if it is an endless one.
+pub(crate) fn begun() -> Option<Endless> {
+    BEGUN.take()
+}
+
+/// Writes a body until it ends or the client leaves.
+pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }: Endless) -> io::Result<()> {
+    loop {
+        let message = tokio::select! {
+            message = messages.next() => match message {
+                Some(message) => message,
+                None => return stream.shutdown().await,
+            },
+            // The client has nothing more to say, so this is the end of its connection.
+            _ = stream.read_u8() => return Ok(()),
+        };
+        let mut slices: Vec<_> = message.iter().map(|part| IoSlice::new(part)).collect();
+        let mut left = &mut slices[..];
+        while !left.is_empty() {
+            let write = async {
+                let written = stream.write_vectored(left).await?;
+                stream.flush().await.map(|()| written)
+            };
+            let written = tokio::select! {
+                biased;
+                written = write => written?,
+                () = outgoing.stalled() => return tls::tcp(&stream).set_zero_linger(),
+            };
+            IoSlice::advance_slices(&mut left, written);
+        }
+    }
+}
+
+/// A share of [`ROOM`].
+struct Place;
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        ROOM.set(ROOM.get() + 1);
+    }
+}
+
+struct Body(Option<Endless>);
+
+impl MessageBody for Body {
+    type Error = Infallible;
+
+    fn size(&self) -> BodySize {
+        BodySize::Stream
+    }
+
+    fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
+        if let Some(endless) = self.0.take() {
+            BEGUN.set(Some(endless));
+        }
+        Poll::Pending
+    }
+}

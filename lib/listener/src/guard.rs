@@ -1,0 +1,172 @@
+//! Refuses requests that a web page makes a browser send.
+//!
+//! A browser sends requests for every page that it shows, also to servers on the user's own machine:
+//!
+//! - A page of `http://evil.example` posts a form to `http://127.0.0.1:8050/kv/key`. The browser names the page's site
+//!   in `Origin` or `Sec-Fetch-Site`, and such a change is refused.
+//! - The owner of `evil.example` lets this name resolve to 127.0.0.1 (DNS rebinding). To the browser, page and server
+//!   are then one site, and the page can read as well. So a server on loopback refuses host names that are not its own.
+//!
+//! Other programs send neither header. The first rule is that of Go's `http.CrossOriginProtection`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use actix_web::http::Method;
+use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+use muster_common::tls::Renewing;
+use subtle::ConstantTimeEq;
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// The checks against web pages of other sites.
+#[derive(Debug, Clone)]
+pub(crate) struct Guard {
+    /// The host names of a server on loopback. `None`: it is not on loopback, and answers to every name.
+    names: Option<Vec<String>>,
+}
+
+impl Guard {
+    /// Of a server that listens on `address` and is also called by `names`.
+    pub(crate) fn new(address: SocketAddr, names: &[String]) -> Self {
+        let names = || names.iter().cloned().chain(["localhost".to_owned()]).collect();
+        Self { names: address.ip().to_canonical().is_loopback().then(names) }
+    }
+
+    /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
+    pub(crate) fn refusal(&self, request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<HttpResponse> {
+        let (mut head, code, message) = match lacking(request, token).filter(|_| !is_health_check(request.path())) {
+            Some(objection) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, objection.to_owned()),
+            None => {
+                let objection = self.objection(request.method(), request.headers())?;
+                (HttpResponse::Forbidden(), ErrorCode::Forbidden, objection)
+            }
+        };
+        let outcome = (!is_read(request.method())).then_some(Outcome::NotApplied);
+        Some(head.json(ErrorBody { error: ErrorDetail::new(code, message, outcome) }))
+    }
+
+    /// Why a request is refused, if it is.
+    fn objection(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
+        let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let host = text(HOST).unwrap_or_default();
+        if let Some(names) = &self.names
+            && !is_own(host, names)
+        {
+            let host: String = host.chars().take(100).collect();
+            return Some(format!(
+                "this server listens on loopback only and does not know the host name `{host}`; use localhost or an IP address"
+            ));
+        }
+        let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
+            _ if is_read(method) => false,
+            (Some(site), _) => !matches!(site, "same-origin" | "none"),
+            // Browsers leave `Sec-Fetch-Site` out where neither HTTPS nor localhost is used.
+            (None, Some(origin)) => {
+                !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
+            }
+            (None, None) => false,
+        };
+        is_foreign.then(|| "a web page of another site may not change anything here; nothing was done".to_owned())
+    }
+}
+
+/// The credential that a request lacks.
+fn lacking(request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<&'static str> {
+    crate::peer(request).and_then(|peer| peer.objection).or_else(|| {
+        let token = token.filter(|_| !is_public(request.path()))?.current();
+        let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
+        let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
+        (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
+    })
+}
+
+/// Whether a path may be open to clients without credentials.
+pub(crate) fn is_public(path: &str) -> bool {
+    is_health_check(path) || path == "/metrics"
+}
+
+/// Whether a path tells only whether the server is well. Orchestrators ask for it without any credentials.
+fn is_health_check(path: &str) -> bool {
+    matches!(path, "/livez" | "/readyz" | "/health") || path.starts_with("/livez/") || path.starts_with("/readyz/")
+}
+
+fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+}
+
+/// Whether `host`, as in the header, is an IP address or one of `names`. No DNS server can make a browser send an
+/// address.
+fn is_own(host: &str, names: &[String]) -> bool {
+    let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((address, _)) => address,
+        None => host.split_once(':').map_or(host, |(name, _)| name),
+    };
+    let is_known = || names.iter().any(|known| known.eq_ignore_ascii_case(name.strip_suffix('.').unwrap_or(name)));
+    // HTTP/1.0 knows no `Host`, and every browser sends one.
+    host.is_empty() || name.parse::<IpAddr>().is_ok() || is_known()
+}
+
+#[cfg(test)]
+mod tests {
+    use actix_web::http::header::HeaderValue;
+
+    use super::*;
+
+    fn refuses(listens: &str, method: Method, given: &[(HeaderName, &'static str)]) -> bool {
+        let guard = Guard::new(listens.parse().unwrap(), &["Node.example".to_owned()]);
+        let mut headers = HeaderMap::new();
+        for (name, value) in given {
+            headers.insert(name.clone(), HeaderValue::from_static(value));
+        }
+        guard.objection(&method, &headers).is_some()
+    }
+
+    #[test]
+    fn a_server_on_loopback_answers_to_its_own_names_only() {
+        for own in [
+            "",
+            "localhost",
+            "LOCALHOST:8050",
+            "localhost.:8050",
+            "127.0.0.9:1",
+            "[::1]:8050",
+            "10.0.0.1",
+            "node.example:1",
+        ] {
+            assert!(!refuses("127.0.0.1:8050", Method::GET, &[(HOST, own)]), "{own}");
+        }
+        for foreign in ["evil.example:8050", "localhost.evil.example", "127.0.0.1.evil.example", "evil", "[evil]"] {
+            for on_loopback in ["127.0.0.1:8050", "127.0.1.1:8050", "[::1]:8050", "[::ffff:127.0.0.1]:8050"] {
+                assert!(refuses(on_loopback, Method::GET, &[(HOST, foreign)]), "{foreign}");
+            }
+            assert!(!refuses("0.0.0.0:8050", Method::GET, &[(HOST, foreign)]), "a proxy may send {foreign}");
+        }
+    }
+
+    #[test]
+    fn only_pages_of_the_same_site_change_anything() {
+        let host = (HOST, "h:8050");
+        let cases: &[(&[(HeaderName, &'static str)], bool)] = &[
+            (&[], false),
+            (&[(ORIGIN, "http://h:8050")], false),
+            (&[(ORIGIN, "http://H:8050")], false),
+            (&[(ORIGIN, "http://h:3000")], true),
+            (&[(ORIGIN, "http://evil.example")], true),
+            (&[(ORIGIN, "null")], true),
+            (&[(SEC_FETCH_SITE, "none")], false),
+            (&[(SEC_FETCH_SITE, "cross-site")], true),
+            (&[(SEC_FETCH_SITE, "same-site"), (ORIGIN, "http://h:3000")], true),
+            // Behind a proxy that changes the host.
+            (&[(SEC_FETCH_SITE, "same-origin"), (ORIGIN, "https://muster.example")], false),
+        ];
+        for (headers, refused) in cases {
+            let headers: Vec<_> = headers.iter().cloned().chain([host.clone()]).collect();
+            for method in [Method::PUT, Method::POST, Method::DELETE, Method::PATCH] {
+                assert_eq!(refuses("0.0.0.0:8050", method, &headers), *refused, "{headers:?}");
+            }
+            assert!(!refuses("0.0.0.0:8050", Method::GET, &headers), "a link from elsewhere: {headers:?}");
+        }
+    }
+}

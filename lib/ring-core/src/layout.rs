@@ -1,0 +1,402 @@
+//! The layout: which nodes own each slot of the ring.
+//!
+//! ```text
+//! key "colour" --> hash 0x3f2a... --> slot 0x0fc of 1,024 --> owners [n1, n4, n7]
+//! ```
+//!
+//! The log keyspace commits every change of the layout, so all nodes see the same layouts in the same order. A slot moves
+//! to other owners in committed steps:
+//!
+//! | step | reads | writes | the next step may begin when |
+//! |---|---|---|---|
+//! | stable | owners | owners | there are better owners |
+//! | fill | owners | owners and next owners | each next owner has copied the slot from a majority of the owners |
+//! | switch | next owners | owners and next owners | the owners that have not seen the switch cannot form a majority |
+//!
+//! Each entry means: a majority of these nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::hash::Hasher;
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use uuid::Uuid;
+
+use crate::placement::{
+    Candidate, {self},
+};
+use crate::quorum::majority;
+
+/// Slots of a new ring.
+pub const FIRST_SLOTS: usize = 1024;
+
+/// The number of a node in the layout. It is never used for another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeNumber(pub u32);
+
+impl fmt::Display for NodeNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The most slots: enough for 65,536 nodes.
+const MAX_SLOTS: usize = 1 << 20;
+
+/// The least number of ranges in which two owners compare their records.
+pub const LEAST_RANGES: usize = 4096;
+
+/// [`Member::settled`] of a node without data.
+pub const NO_DATA: u64 = u64::MAX;
+
+/// All slots, and the nodes that own them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Layout {
+    /// The cluster that it belongs to. After a recovery from one disk, that is another one.
+    pub cluster: Uuid,
+    /// Chosen at random for the first layout. It seeds the hash of the keys.
+    pub ring: Uuid,
+    /// Grows by one with each change. 0: nothing was ever assigned.
+    pub version: u64,
+    /// Every node has received the deletes that are older than this timestamp. So no node can have an older value of their
+    /// keys, and the tombstones can go.
+    pub horizon: u64,
+    /// How many nodes own a slot, unless the cluster has fewer nodes.
+    pub copies: usize,
+    /// Every node that has ever been a member.
+    pub members: BTreeMap<NodeNumber, Member>,
+    /// A power of two of them, or none. A slot is a prefix of the key's hash.
+    pub slots: Vec<Slot>,
+}
+
+/// A node of the ring.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The id by which gossip and `/kv` know the node.
+    pub id: Uuid,
+    /// Its name for people, also once gossip has forgotten the node.
+    pub name: String,
+    /// Nodes of one zone may fail together. Empty: the node is a zone of its own.
+    pub zone: String,
+    /// Since when the node should own no slots, as a timestamp; `None`: it should own some. A node that leaves keeps its
+    /// slots until others have them.
+    pub left: Option<u64>,
+    /// Every version that the node has, and that is older than this timestamp, is at all its owners. [`NO_DATA`]: the node
+    /// has none, or is forgotten.
+    pub settled: u64,
+}
+
+/// A part of the keys.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Slot {
+    /// The version of the layout in which the present step began.
+    pub epoch: u64,
+    /// The nodes that own the slot. While it moves, the old ones.
+    pub owners: Vec<NodeNumber>,
+    /// Where the slot moves to.
+    pub next: Option<Move>,
+}
+
+/// A slot on its way to other owners.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// All owners after the move. Some may own the slot already.
+    pub owners: Vec<NodeNumber>,
+    /// The present step.
+    pub step: Step,
+}
+
+/// The step of a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// The next owners copy the slot.
+    Fill,
+    /// The next owners have it, and answer reads.
+    Switch,
+}
+
+/// One of several equal ranges of hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HashRange {
+    /// Its number, from 0.
+    pub number: usize,
+    /// How many there are: a power of two, or none.
+    pub count: usize,
+}
+
+impl HashRange {
+    /// The range that contains a hash. Its number consists of the first bits.
+    pub fn of(hash: u64, count: usize) -> Self {
+        Self { number: ((u128::from(hash) * count as u128) >> 64) as usize, count }
+    }
+
+    /// The lowest hash, and that of the next range, if there is one.
+    pub fn bounds(self) -> (u64, Option<u64>) {
+        let first = |number: usize| u64::try_from(((number as u128) << 64) / self.count.max(1) as u128).ok();
+        (first(self.number).unwrap_or(u64::MAX), first(self.number.saturating_add(1)))
+    }
+}
+
+/// The difference between two layouts.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LayoutChange {
+    /// The cluster.
+    pub cluster: Uuid,
+    /// The id of the ring. Only the first change sets it.
+    pub ring: Uuid,
+    /// The version after the change. A change applies only to the layout before it.
+    pub version: u64,
+    /// How many nodes own a slot.
+    pub copies: usize,
+    /// The number of slots. If there are more than before, each slot is split.
+    pub slot_count: usize,
+    /// New or changed members.
+    pub members: Vec<(NodeNumber, Member)>,
+    /// Changed slots, by their number after the split.
+    pub slots: Vec<(usize, Slot)>,
+}
+
+impl Layout {
+    /// Applies a change. Returns false, and changes nothing, if the change is for another version, or impossible.
+    pub fn apply(&mut self, change: LayoutChange) -> bool {
+        let count = change.slot_count;
+        if change.version != self.version + 1 || !(count == 0 || count.is_power_of_two()) || count > MAX_SLOTS {
+            return false;
+        }
+        self.version = change.version;
+        self.cluster = change.cluster;
+        self.ring = change.ring;
+        self.copies = change.copies;
+        self.members.extend(change.members);
+        let settled = self.members.values().map(|member| member.settled).filter(|settled| *settled != NO_DATA);
+        self.horizon = self.horizon.max(settled.min().unwrap_or_default());
+        if self.slots.is_empty() {
+            self.slots.resize(change.slot_count, Slot::default());
+        }
+        while self.slots.len() < change.slot_count {
+            self.slots = self.slots.iter().flat_map(|slot| [slot.clone(), slot.clone()]).collect();
+        }
+        for (at, slot) in change.slots {
+            if let Some(changed) = self.slots.get_mut(at) {
+                *changed = slot;
+            }
+        }
+        true
+    }
+
+    /// A change that changes nothing yet.
+    pub fn change(&self) -> LayoutChange {
+        let (ring, version, copies, slot_count) = (self.ring, self.version + 1, self.copies, self.slots.len());
+        LayoutChange { cluster: self.cluster, ring, version, copies, slot_count, ..LayoutChange::default() }
+    }
+
+    /// The hash of a key. It depends on the ring, so a client cannot choose keys that fill one slot of every ring.
+    pub fn hash(&self, key: &[u8]) -> u64 {
+        hash(self.ring, key)
+    }
+
+    /// The number of the slot that holds keys with this hash. The layout must have slots.
+    pub fn slot_of(&self, hash: u64) -> usize {
+        HashRange::of(hash, self.slots.len()).number
+    }
+
+    /// The slot that holds keys with this hash; `None`: there are no slots yet.
+    pub fn slot(&self, hash: u64) -> Option<&Slot> {
+        self.slots.get(self.slot_of(hash))
+    }
+
+    /// Whether the present step of the hash's slot began with this version of the layout.
+    pub fn is_in_epoch(&self, hash: u64, epoch: u64) -> bool {
+        self.slot(hash).is_some_and(|slot| slot.epoch == epoch)
+    }
+
+    /// The lowest hash of a slot, and that of the next one, if there is one.
+    pub fn hashes(&self, slot: usize) -> (u64, Option<u64>) {
+        HashRange { number: slot, count: self.slots.len() }.bounds()
+    }
+
+    /// One of the ranges in which two owners compare their records. A slot has one or several.
+    pub fn range(&self, number: usize) -> HashRange {
+        HashRange { number, count: self.slots.len().max(LEAST_RANGES) }
+    }
+
+    /// The ranges of a slot.
+    pub fn ranges(&self, slot: usize) -> impl Iterator<Item = HashRange> {
+        let count = self.range(0).count / self.slots.len().max(1);
+        (slot * count..(slot + 1) * count).map(move |number| self.range(number))
+    }
+
+    /// The number of the member with this id. The last one, if the node has lost its disk and joined again.
+    pub fn number(&self, id: Uuid) -> Option<NodeNumber> {
+        self.members.iter().rev().find(|(_, member)| member.id == id).map(|(number, _)| *number)
+    }
+
+    /// The id of the member with this number.
+    pub fn id(&self, node: NodeNumber) -> Option<Uuid> {
+        self.members.get(&node).map(|member| member.id)
+    }
+
+    /// The name of a member, or its number if there is no such member.
+    pub fn name(&self, node: NodeNumber) -> String {
+        self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// The member with this id, like [`Self::number`].
+    pub fn member(&self, id: Uuid) -> Option<&Member> {
+        self.members.get(&self.number(id)?)
+    }
+
+    /// Whether a node may have data that is nowhere else.
+    pub fn may_have_data(&self, id: Uuid) -> bool {
+        self.member(id).is_some_and(Member::may_have_data)
+    }
+
+    /// The members that should own slots.
+    pub fn candidates(&self) -> Vec<Candidate<'_>> {
+        let members = self.members.iter().filter(|(_, member)| member.left.is_none());
+        members.map(|(node, member)| Candidate { node: *node, zone: &member.zone }).collect()
+    }
+
+    /// The owners that each slot should have.
+    pub fn target(&self) -> Vec<Vec<NodeNumber>> {
+        // A slot that moves counts as moved.
+        let current: Vec<&[NodeNumber]> = self.slots.iter().map(Slot::latest_owners).collect();
+        placement::assign(&self.candidates(), self.copies, &current)
+    }
+}
+
+impl Member {
+    /// Whether the node may have data that is nowhere else.
+    pub fn may_have_data(&self) -> bool {
+        self.settled != NO_DATA
+    }
+
+    /// Whether the node should own slots, or may still have data to hand off.
+    pub fn is_present(&self) -> bool {
+        self.left.is_none() || self.may_have_data()
+    }
+}
+
+impl Slot {
+    /// The owners after the present move.
+    pub fn latest_owners(&self) -> &[NodeNumber] {
+        self.next.as_ref().map_or(&self.owners, |next| &next.owners)
+    }
+
+    /// The nodes that are asked by a read: a majority of them has to answer.
+    pub fn readers(&self) -> &[NodeNumber] {
+        match &self.next {
+            Some(Move { owners, step: Step::Switch }) => owners,
+            Some(Move { step: Step::Fill, .. }) | None => &self.owners,
+        }
+    }
+
+    /// The nodes that take part in a write: a majority of each group has to store it.
+    pub fn writers(&self) -> impl Iterator<Item = &[NodeNumber]> {
+        [Some(&self.owners[..]), self.next.as_ref().map(|next| &next.owners[..])].into_iter().flatten()
+    }
+
+    /// How many more of its nodes may fail before no majority can write the slot. `None`: none can now.
+    pub fn spare(&self, is_alive: impl Fn(NodeNumber) -> bool) -> Option<usize> {
+        let alive = |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count();
+        self.writers().map(|group| alive(group).checked_sub(majority(group.len()))).min().flatten()
+    }
+
+    /// All nodes that may hold data of the slot, each once.
+    pub fn holders(&self) -> BTreeSet<NodeNumber> {
+        self.writers().flatten().copied().collect()
+    }
+
+    /// Whether a node is one of the [holders](Self::holders).
+    pub fn is_held_by(&self, node: NodeNumber) -> bool {
+        self.writers().any(|group| group.contains(&node))
+    }
+
+    /// The nodes that have to copy the slot before they may serve it.
+    pub fn newcomers(&self) -> impl Iterator<Item = NodeNumber> {
+        let next = self.next.iter().flat_map(|next| &next.owners).copied();
+        // The last of three owners may have missed a write that the other two have.
+        let are_too_few = self.latest_owners().len() + majority(self.owners.len()) <= self.owners.len();
+        next.filter(move |node| are_too_few || !self.owners.contains(node))
+    }
+}
+
+/// [`Layout::hash`] for a client, which knows only the id of the ring.
+pub fn hash(ring: Uuid, key: &[u8]) -> u64 {
+    let mut hasher = SipHasher13::new_with_key(ring.as_bytes());
+    hasher.write(key);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layout(slots: usize) -> Layout {
+        let mut layout = Layout::default();
+        let slots =
+            (0..slots).map(|at| (at, Slot { owners: vec![NodeNumber(at as u32)], ..Slot::default() })).collect();
+        assert!(layout.apply(LayoutChange { version: 1, copies: 3, slot_count: 4, slots, ..LayoutChange::default() }));
+        layout
+    }
+
+    #[test]
+    fn a_split_slot_keeps_its_keys_and_owners() {
+        let before = layout(4);
+        let mut after = before.clone();
+        assert!(after.apply(LayoutChange { slot_count: 16, ..before.change() }));
+        for key in 0..1000u32 {
+            let hash = before.hash(&key.to_le_bytes());
+            let (old, new) = (before.slot_of(hash), after.slot_of(hash));
+            let (first, end) = before.hashes(old);
+            assert!(first <= hash && end.is_none_or(|end| hash < end));
+            assert_eq!(new / 4, old);
+            assert_eq!(before.slots[old], after.slots[new]);
+        }
+    }
+
+    #[test]
+    fn each_hash_is_in_one_range_of_its_slot() {
+        for slots in [1, 1 << 10, LEAST_RANGES, 1 << 14] {
+            let layout = Layout { slots: vec![Slot::default(); slots], ..Layout::default() };
+            let ranges: Vec<(usize, HashRange)> =
+                (0..slots).flat_map(|slot| layout.ranges(slot).map(move |range| (slot, range))).collect();
+            assert_eq!(ranges.len(), slots.max(LEAST_RANGES));
+            for hash in (0..1000).map(|key: u32| layout.hash(&key.to_le_bytes())).chain([0, u64::MAX]) {
+                let (slot, range) = ranges[HashRange::of(hash, ranges.len()).number];
+                let (first, end) = range.bounds();
+                assert!(first <= hash && end.is_none_or(|end| hash < end));
+                assert_eq!(slot, layout.slot_of(hash));
+            }
+        }
+    }
+
+    #[test]
+    fn a_moving_slot_needs_a_majority_of_both_groups() {
+        let owners = |numbers: [u32; 3]| numbers.map(NodeNumber).to_vec();
+        let next = Move { owners: owners([2, 3, 4]), step: Step::Fill };
+        let slot = Slot { epoch: 1, owners: owners([1, 2, 3]), next: Some(next) };
+        let spare = |away: &[u32]| slot.spare(|node| !away.contains(&node.0));
+        assert_eq!((spare(&[]), spare(&[4]), spare(&[1, 4])), (Some(1), Some(0), Some(0)));
+        assert_eq!((spare(&[3, 4]), spare(&[1, 2])), (None, None));
+    }
+
+    #[test]
+    fn the_last_of_three_owners_copies_the_slot() {
+        let newcomers = |(before, after)| {
+            let next = Move { owners: (0..after).map(NodeNumber).collect(), step: Step::Fill };
+            Slot { epoch: 1, owners: (0..before).map(NodeNumber).collect(), next: Some(next) }.newcomers().count()
+        };
+        assert_eq!([(3, 1), (3, 2), (2, 1), (1, 3)].map(newcomers), [1, 0, 0, 2]);
+    }
+
+    #[test]
+    fn a_change_applies_once() {
+        let mut layout = layout(4);
+        let change = layout.change();
+        assert!(layout.apply(change.clone()));
+        assert!(!layout.apply(change));
+        assert_eq!(layout.version, 2);
+    }
+}

@@ -1,0 +1,271 @@
+//! The commands in the replicated log: a user's write, or a change to the cluster itself.
+//!
+//! ```text
+//! Write { command: Kv(Put { .. }),            envelope }   revision 7
+//! Write { command: Cluster(Configure { .. }), envelope }   takes no revision
+//! ```
+//!
+//! In the log and between nodes, both kinds are variants of one enum, which grows at its end.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use muster_ring_core::LayoutChange;
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::session::{WriteId, to_idempotency};
+use super::users::UserChange;
+use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
+
+/// One command as it stands in the replicated log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Write {
+    /// The change.
+    pub command: Command,
+    /// Its author and its mark for retries.
+    pub envelope: Envelope,
+}
+
+/// The [`Origin`] of a write in the log. Releases up to 3.3 read the first two variants, as an `Option`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Envelope {
+    /// Replicas apply the write each time, and check no permissions.
+    Bare,
+    /// Replicas apply the write once, and check no permissions.
+    Marked(Idempotency),
+    /// Replicas check the author's permissions. Needs [`ClusterVersion::V3_4`].
+    Authored(Origin),
+}
+
+/// Where a write comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Its sender.
+    pub author: Author,
+    /// Makes retries of the same write apply once.
+    pub mark: Option<RetryMark>,
+}
+
+/// The mark by which replicas recognise a retry. New variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RetryMark {
+    /// An idempotency key.
+    Key(Idempotency),
+    /// A number in a client's session.
+    Session {
+        /// The session and the number.
+        id: WriteId,
+        /// The digest of the request, which detects another request under the same number.
+        digest: u64,
+    },
+    /// A number in a node's own session.
+    NodeSession(WriteId),
+}
+
+/// A change to the keys or to the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "Encoded")]
+pub enum Command {
+    /// Changes keys.
+    Kv(Operation),
+    /// Changes the cluster's own data.
+    Cluster(ClusterOperation),
+}
+
+/// A change to what the cluster keeps beside the keys. Only nodes propose it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClusterOperation {
+    /// Sets a value of the replicated configuration.
+    Configure {
+        /// Name of the value.
+        name: String,
+        /// The value, already checked.
+        value: String,
+    },
+    /// Leaves revisions unused after a recovery, because lost writes may have had them. The history starts anew, so that
+    /// clients that saw a lost write read everything again.
+    SkipRevisions {
+        /// How many.
+        count: u64,
+    },
+    /// Changes which nodes own which part of the ring. Has no effect if another change came first. Releases up to 2.6 stop
+    /// at this command.
+    ChangeLayout {
+        /// The change.
+        change: LayoutChange,
+    },
+    /// Begins the history, and with it everything else that is new in release 3.1. Earlier releases stop at this command.
+    BeginHistory,
+    /// Ends leases, each with a revision of its own.
+    Expire {
+        /// The term in which the leader decided this. In an entry of another term, the command has no effect.
+        term: u64,
+        /// The last entry that the leader had applied then. Leases that a later entry granted or renewed stay.
+        seen: u64,
+        /// The leases.
+        leases: Vec<LeaseId>,
+    },
+    /// Tells all replicas of the renewal of a long lease.
+    Renew(LeaseId),
+    /// Makes all of these changes to users and roles, or none. Releases up to 3.1 stop at this command.
+    ChangeUsers(Vec<UserChange>),
+    /// Raises the cluster version. Releases up to 3.3 stop at this command.
+    RaiseVersion(ClusterVersion),
+    /// Skips the revisions up to this one, unless the store has reached it. Needs [`ClusterVersion::V3_4`].
+    SkipTo(u64),
+}
+
+impl Origin {
+    /// A write that a node makes by itself. It needs no permission.
+    pub const NODE: Self = Self { author: Author::Node, mark: None };
+
+    /// The envelope that all replicas of a cluster with this version can read.
+    pub fn envelope(&self, version: ClusterVersion) -> Envelope {
+        match &self.mark {
+            _ if version >= ClusterVersion::V3_4 => Envelope::Authored(self.clone()),
+            None => Envelope::Bare,
+            Some(RetryMark::Key(idempotency)) => Envelope::Marked(idempotency.clone()),
+            Some(RetryMark::Session { id, .. } | RetryMark::NodeSession(id)) => Envelope::Marked(to_idempotency(*id)),
+        }
+    }
+}
+
+impl From<&Author> for Origin {
+    fn from(author: &Author) -> Self {
+        Self { author: author.clone(), mark: None }
+    }
+}
+
+impl From<Operation> for Write {
+    fn from(operation: Operation) -> Self {
+        Self { command: Command::Kv(operation), envelope: Envelope::Bare }
+    }
+}
+
+impl From<ClusterOperation> for Write {
+    fn from(operation: ClusterOperation) -> Self {
+        Self { command: Command::Cluster(operation), envelope: Envelope::Bare }
+    }
+}
+
+impl Command {
+    /// Bytes of the texts and values in it.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Kv(Operation::Put(put, _)) => put.size(),
+            Self::Kv(Operation::Delete(key, _) | Operation::DeletePrefix(key)) => key.len(),
+            Self::Kv(Operation::Txn(txn)) => txn.size(),
+            Self::Cluster(ClusterOperation::Configure { name, value }) => name.len() + value.len(),
+            Self::Kv(_) | Self::Cluster(_) => 0,
+        }
+    }
+}
+
+/// Both kinds in one enum, in the order that fixes their encoding. The most frequent command is encoded from references.
+#[derive(Serialize, Deserialize)]
+enum Encoded<B = Bytes> {
+    PlainPut { key: B, value: B, content_type: Option<B>, condition: Condition },
+    Delete(Bytes, Condition),
+    DeletePrefix(Bytes),
+    Configure { name: String, value: String },
+    SkipRevisions { count: u64 },
+    ChangeLayout { change: LayoutChange },
+    BeginHistory,
+    Put(Put, Condition),
+    Txn(Arc<Txn>),
+    Grant { id: Option<LeaseId>, ttl_ms: u64 },
+    Revoke(LeaseId),
+    Compact(u64),
+    Expire { term: u64, seen: u64, leases: Vec<LeaseId> },
+    Renew(LeaseId),
+    ChangeUsers(Vec<UserChange>),
+    RaiseVersion(ClusterVersion),
+    SkipTo(u64),
+}
+
+impl From<Encoded> for Command {
+    fn from(encoded: Encoded) -> Self {
+        match encoded {
+            Encoded::PlainPut { key, value, content_type, condition } => {
+                Self::Kv(Operation::Put(Put { content_type, ..Put::new(key, value) }, condition))
+            }
+            Encoded::Put(put, condition) => Self::Kv(Operation::Put(put, condition)),
+            Encoded::Delete(key, condition) => Self::Kv(Operation::Delete(key, condition)),
+            Encoded::DeletePrefix(prefix) => Self::Kv(Operation::DeletePrefix(prefix)),
+            Encoded::Txn(txn) => Self::Kv(Operation::Txn(txn)),
+            Encoded::Grant { id, ttl_ms } => Self::Kv(Operation::Grant { id, ttl_ms }),
+            Encoded::Revoke(lease) => Self::Kv(Operation::Revoke(lease)),
+            Encoded::Compact(revision) => Self::Kv(Operation::Compact(revision)),
+            Encoded::Configure { name, value } => Self::Cluster(ClusterOperation::Configure { name, value }),
+            Encoded::SkipRevisions { count } => Self::Cluster(ClusterOperation::SkipRevisions { count }),
+            Encoded::ChangeLayout { change } => Self::Cluster(ClusterOperation::ChangeLayout { change }),
+            Encoded::BeginHistory => Self::Cluster(ClusterOperation::BeginHistory),
+            Encoded::Expire { term, seen, leases } => Self::Cluster(ClusterOperation::Expire { term, seen, leases }),
+            Encoded::ChangeUsers(changes) => Self::Cluster(ClusterOperation::ChangeUsers(changes)),
+            Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
+            Encoded::RaiseVersion(version) => Self::Cluster(ClusterOperation::RaiseVersion(version)),
+            Encoded::SkipTo(revision) => Self::Cluster(ClusterOperation::SkipTo(revision)),
+        }
+    }
+}
+
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Encoded::from(self).serialize(serializer)
+    }
+}
+
+impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
+    fn from(command: &'a Command) -> Self {
+        if let Command::Kv(Operation::Put(put, condition)) = command
+            && let Put { key, value: Some(value), content_type, lifetime: Lifetime::Unlimited } = put
+        {
+            return Self::PlainPut { key, value, content_type: content_type.as_ref(), condition: condition.clone() };
+        }
+        match command.clone() {
+            Command::Kv(Operation::Put(put, condition)) => Self::Put(put, condition),
+            Command::Kv(Operation::Delete(key, condition)) => Self::Delete(key, condition),
+            Command::Kv(Operation::DeletePrefix(prefix)) => Self::DeletePrefix(prefix),
+            Command::Kv(Operation::Txn(txn)) => Self::Txn(txn),
+            Command::Kv(Operation::Grant { id, ttl_ms }) => Self::Grant { id, ttl_ms },
+            Command::Kv(Operation::Revoke(lease)) => Self::Revoke(lease),
+            Command::Kv(Operation::Compact(revision)) => Self::Compact(revision),
+            Command::Cluster(ClusterOperation::Configure { name, value }) => Self::Configure { name, value },
+            Command::Cluster(ClusterOperation::SkipRevisions { count }) => Self::SkipRevisions { count },
+            Command::Cluster(ClusterOperation::ChangeLayout { change }) => Self::ChangeLayout { change },
+            Command::Cluster(ClusterOperation::BeginHistory) => Self::BeginHistory,
+            Command::Cluster(ClusterOperation::Expire { term, seen, leases }) => Self::Expire { term, seen, leases },
+            Command::Cluster(ClusterOperation::ChangeUsers(changes)) => Self::ChangeUsers(changes),
+            Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),
+            Command::Cluster(ClusterOperation::RaiseVersion(version)) => Self::RaiseVersion(version),
+            Command::Cluster(ClusterOperation::SkipTo(revision)) => Self::SkipTo(revision),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Written by release 2.4.0.
+    const SAMPLE: &[u8] = b"\x05\x00\x01k\x01v\x01\ntext/plain\x03\x02\x05\xac\x02\x01\x05retry\x07\x01\x01k\x02\x00\
+        \x02\x02a/\x00\x03\x06voters\x013\x01#\x0100000000000000000000000000000001-1\x01\x04\xe8\x07\x00";
+
+    #[test]
+    fn commands_are_encoded_as_in_release_2_4() {
+        let idempotency = |key: &str, digest| Envelope::Marked(Idempotency { key: key.to_owned(), digest });
+        let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
+        let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
+        let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
+        let forwarded = idempotency("\u{1}00000000000000000000000000000001-1", 1);
+        let writes: Vec<Write> = vec![
+            Write { envelope: idempotency("retry", 7), ..put.into() },
+            Operation::Delete("k".into(), Condition::Absent).into(),
+            Operation::DeletePrefix("a/".into()).into(),
+            Write { envelope: forwarded, ..configure.into() },
+            ClusterOperation::SkipRevisions { count: 1_000 }.into(),
+        ];
+        assert_eq!(postcard::to_stdvec(&writes).unwrap().escape_ascii().to_string(), SAMPLE.escape_ascii().to_string());
+        assert_eq!(postcard::from_bytes::<Vec<Write>>(SAMPLE).unwrap(), writes);
+    }
+}

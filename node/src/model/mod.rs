@@ -1,0 +1,30 @@
+//! The values of the log keyspace and the rules over them: commands, transactions, leases, users and retry sessions.
+//! Nothing here uses the disk or the network.
+
+pub mod access;
+pub mod backup;
+pub mod command;
+pub mod error;
+pub mod event;
+pub mod idempotency;
+pub mod keys;
+pub mod lessor;
+pub mod operation;
+pub mod reading;
+pub mod session;
+pub mod settings;
+pub mod txn;
+pub mod users;
+mod version;
+
+pub use access::{AccessError, Author};
+pub use command::{ClusterOperation, Command, Envelope, Origin, RetryMark, Write};
+pub use error::{ReadError, WriteError};
+pub use event::{Cursor, Event};
+pub use idempotency::Remembered;
+pub use keys::Keys;
+pub use muster_api::lease::LeaseId;
+pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
+pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
+pub use txn::{Compare, Field, Ran, Step, StepResult, Txn, TxnResult};
+pub use version::ClusterVersion;

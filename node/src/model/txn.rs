@@ -1,0 +1,341 @@
+//! The rules of transactions, which are those of etcd.
+//!
+//! ```text
+//! if   [stock is at revision 41]        path: [true]
+//! then [put stock, read orders/]   ──>  steps: put stock, read orders/
+//! else [read stock]
+//! ```
+//!
+//! - All compares, also those of nested transactions, see the keys as they are before the first step.
+//! - Steps run in order, and a read sees the writes before it.
+//! - A transaction changes each key at most once, and takes one revision for all changes.
+
+use std::cell::Cell;
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use muster_api::txn::Relation;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{Keys, Page, PageQuery, Put, Versioned};
+
+/// 128 levels of nested transactions fit on the stack. Replicas decode no more than that.
+const MAX_DEPTH: usize = 128;
+
+/// A transaction.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Txn {
+    /// The conditions.
+    pub compares: Vec<Compare>,
+    /// The steps if all conditions hold.
+    pub then: Vec<Step>,
+    /// The steps otherwise.
+    pub otherwise: Vec<Step>,
+}
+
+/// A condition on each of some keys. Without any such key, it is checked for an absent one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compare {
+    /// The keys.
+    pub keys: Keys,
+    /// How the key's field must relate to `field`.
+    pub relation: Relation,
+    /// The field, and what it is compared with.
+    pub field: Field,
+}
+
+/// A field of a key. The numbers of an absent key are 0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Field {
+    /// The create revision.
+    Create(u64),
+    /// The modify revision.
+    Modify(u64),
+    /// The version.
+    Version(u64),
+    /// The id of the lease, or 0.
+    Lease(u64),
+    /// The value. No relation holds for an absent key.
+    Value(Bytes),
+}
+
+/// A step of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Sets a key.
+    Put(Put),
+    /// Removes keys.
+    Delete(Keys),
+    /// Reads keys.
+    Read(PageQuery),
+    /// Chooses between further steps.
+    Txn(#[serde(deserialize_with = "nested")] Txn),
+}
+
+/// The effects of a transaction. The results of its reads follow from them and from the history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ran {
+    /// The revision that it took, or else the one at which it read.
+    pub revision: u64,
+    /// The branches that it took, see [`Txn::choose`].
+    pub path: Vec<bool>,
+    /// For each of [`Txn::steps`], the number of keys that it replaced or deleted.
+    pub existed: Vec<u64>,
+}
+
+impl Ran {
+    /// Whether one of these first steps has changed a key.
+    pub fn changes(&self, steps: &[&Step]) -> bool {
+        steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
+    }
+}
+
+/// The result of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnResult {
+    /// The revision that it took, or else the one at which it read.
+    pub revision: u64,
+    /// The branches that it took, see [`Txn::choose`].
+    pub path: Vec<bool>,
+    /// One result for each of [`Txn::steps`].
+    pub results: Vec<StepResult>,
+}
+
+/// The result of a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepResult {
+    /// A put or a delete replaced or deleted this many keys.
+    Existed(u64),
+    /// The keys of a read.
+    Read(Page),
+}
+
+/// Why a transaction is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TxnError {
+    /// It has more conditions or steps than this limit.
+    #[error(
+        "a transaction has at most {0} conditions, and as many operations in each branch; --max-txn-ops sets the limit"
+    )]
+    TooMany(usize),
+    /// A branch puts this key, and also puts or deletes it in another step.
+    #[error("a branch changes the key `{}` twice; remove the other put or delete that covers it", .0.escape_ascii())]
+    Duplicate(Bytes),
+}
+
+impl Compare {
+    /// Whether it holds for one key; `None`: for an absent key.
+    pub fn holds(&self, found: Option<&Versioned>) -> bool {
+        let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);
+        let order = match (&self.field, found) {
+            (Field::Create(given), _) => number(|found| found.create_revision, given),
+            (Field::Modify(given), _) => number(|found| found.modify_revision, given),
+            (Field::Version(given), _) => number(|found| found.version, given),
+            (Field::Lease(given), _) => number(|found| found.lease.map_or(0, |lease| lease.0.get()), given),
+            (Field::Value(given), Some(found)) => found.value.cmp(given),
+            (Field::Value(_), None) => return false,
+        };
+        match self.relation {
+            Relation::Equal => order == Ordering::Equal,
+            Relation::NotEqual => order != Ordering::Equal,
+            Relation::Less => order == Ordering::Less,
+            Relation::Greater => order == Ordering::Greater,
+        }
+    }
+}
+
+impl Step {
+    /// Whether this step, which is not a nested transaction, puts or deletes the key.
+    pub fn writes(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Put(put) => put.key == key,
+            Self::Delete(keys) => keys.contains(key),
+            Self::Read(_) | Self::Txn(_) => false,
+        }
+    }
+}
+
+impl Txn {
+    /// The oldest revision that a read in any branch asks for.
+    pub fn oldest_read(&self) -> Option<u64> {
+        let oldest = |step: &Step| match step {
+            Step::Read(query) => query.revision,
+            Step::Txn(nested) => nested.oldest_read(),
+            Step::Put(_) | Step::Delete(_) => None,
+        };
+        self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
+    }
+
+    /// Checks the size of all branches, and that none changes a key twice.
+    pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
+        if !self.fits(max_operations, MAX_DEPTH) {
+            return Err(TxnError::TooMany(max_operations));
+        }
+        self.distinct_steps().map(drop)
+    }
+
+    /// Each level of nesting has the room that the levels above have left.
+    fn fits(&self, room: usize, levels: usize) -> bool {
+        let largest = self.compares.len().max(self.then.len()).max(self.otherwise.len());
+        let Some(room) = room.checked_sub(largest) else { return false };
+        self.then.iter().chain(&self.otherwise).all(|step| match step {
+            Step::Txn(nested) => levels > 0 && nested.fits(room, levels - 1),
+            Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
+        })
+    }
+
+    /// The steps of all branches, unless a branch changes a key twice.
+    fn distinct_steps(&self) -> Result<Vec<&Step>, TxnError> {
+        let mut all = Vec::new();
+        for branch in [&self.then, &self.otherwise] {
+            let mut placed = Vec::new();
+            for (place, step) in branch.iter().enumerate() {
+                match step {
+                    Step::Txn(nested) => placed.extend(nested.distinct_steps()?.into_iter().map(|step| (place, step))),
+                    step => placed.push((place, step)),
+                }
+            }
+            if let Some(key) = changed_twice(&placed) {
+                return Err(TxnError::Duplicate(key.clone()));
+            }
+            all.extend(placed.into_iter().map(|(_, step)| step));
+        }
+        Ok(all)
+    }
+
+    /// Returns the path: whether the conditions hold, for this transaction and then for each nested one that is reached.
+    pub fn choose<E>(&self, holds: &mut impl FnMut(&Compare) -> Result<bool, E>) -> Result<Vec<bool>, E> {
+        let mut succeeded = true;
+        for compare in &self.compares {
+            succeeded = succeeded && holds(compare)?;
+        }
+        let mut path = vec![succeeded];
+        for step in if succeeded { &self.then } else { &self.otherwise } {
+            if let Step::Txn(nested) = step {
+                path.extend(nested.choose(holds)?);
+            }
+        }
+        Ok(path)
+    }
+
+    /// The puts, deletes and reads along a path, in order.
+    pub fn steps(&self, path: &[bool]) -> Vec<&Step> {
+        let mut steps = Vec::new();
+        self.collect(&mut path.iter(), &mut steps);
+        steps
+    }
+
+    fn collect<'a>(&'a self, path: &mut std::slice::Iter<'_, bool>, into: &mut Vec<&'a Step>) {
+        for step in if path.next() == Some(&true) { &self.then } else { &self.otherwise } {
+            match step {
+                Step::Txn(nested) => nested.collect(path, into),
+                step => into.push(step),
+            }
+        }
+    }
+
+    /// Whether `test` holds for a step of any branch.
+    pub fn any(&self, test: &impl Fn(&Step) -> bool) -> bool {
+        let mut steps = self.then.iter().chain(&self.otherwise);
+        steps.any(|step| test(step) || matches!(step, Step::Txn(nested) if nested.any(test)))
+    }
+
+    /// Whether no branch writes.
+    pub fn only_reads(&self) -> bool {
+        !self.any(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
+    }
+
+    /// About the bytes that it takes in the log.
+    pub fn size(&self) -> usize {
+        /// The numbers and lengths of a compare or a step.
+        const FIXED: usize = 32;
+        let compares = self.compares.iter().map(|compare| match &compare.field {
+            Field::Value(value) => compare.keys.size() + value.len(),
+            _ => compare.keys.size(),
+        });
+        let steps = self.then.iter().chain(&self.otherwise).map(|step| match step {
+            Step::Put(put) => put.size() + put.content_type.as_ref().map_or(0, Bytes::len),
+            Step::Delete(keys) => keys.size(),
+            Step::Read(query) => query.keys.size() + query.start_after.as_ref().map_or(0, Bytes::len),
+            Step::Txn(nested) => nested.size(),
+        });
+        compares.chain(steps).map(|bytes| bytes + FIXED).sum()
+    }
+}
+
+/// A key that one place of a branch puts, and that another place puts or deletes. The steps of a nested transaction
+/// share a place.
+fn changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
+    let mut puts = BTreeMap::new();
+    for (place, step) in steps {
+        if let Step::Put(put) = step
+            && puts.insert(&put.key, place).is_some_and(|other| other != place)
+        {
+            return Some(&put.key);
+        }
+    }
+    steps.iter().find_map(|(place, step)| {
+        let Step::Delete(keys) = step else { return None };
+        let mut covered = puts.range::<&Bytes, _>(keys.start()..).take_while(|(key, _)| keys.contains(key));
+        covered.find(|(_, other)| **other != place).map(|(key, _)| *key)
+    })
+}
+
+/// Decodes a nested transaction. It refuses more levels than a valid one has, because they could overflow the stack.
+fn nested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
+    thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth >= MAX_DEPTH {
+        return Err(serde::de::Error::custom("a transaction is nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let txn = Txn::deserialize(deserializer);
+    DEPTH.set(depth);
+    txn
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(key: &'static str) -> Step {
+        Step::Put(Put::new(key, ""))
+    }
+
+    fn txn(then: Vec<Step>, otherwise: Vec<Step>) -> Txn {
+        Txn { compares: Vec::new(), then, otherwise }
+    }
+
+    #[test]
+    fn no_branch_may_change_a_key_twice() {
+        let delete = |prefix: &'static str| Step::Delete(Keys::Prefix(prefix.into()));
+        let either = || Step::Txn(txn(vec![put("a")], vec![put("a")]));
+        for valid in [vec![put("a"), put("b")], vec![delete("a"), delete("")], vec![either(), put("b")]] {
+            assert_eq!(txn(valid.clone(), valid).check(128), Ok(()));
+        }
+        for twice in [[put("a"), put("a")], [put("a"), delete("")], [delete("a"), put("a")], [either(), put("a")]] {
+            assert_eq!(txn(Vec::new(), twice.to_vec()).check(128), Err(TxnError::Duplicate("a".into())));
+        }
+    }
+
+    #[test]
+    fn nested_transactions_share_the_limit() {
+        let reads = |count| vec![Step::Read(Keys::ALL.into()); count];
+        assert_eq!(txn(reads(128), reads(128)).check(128), Ok(()));
+        assert_eq!(txn(reads(129), reads(0)).check(128), Err(TxnError::TooMany(128)));
+        let nest = |inner| txn(vec![Step::Txn(txn(reads(inner), reads(0)))], reads(100));
+        assert_eq!((nest(28).check(128), nest(29).check(128)), (Ok(()), Err(TxnError::TooMany(128))));
+    }
+
+    #[test]
+    fn deep_nesting_is_refused_when_it_is_decoded() {
+        // No compares, one step, which is a transaction; at the end, the empty branches.
+        let nested = |depth: usize| [[0, 1, 3].repeat(depth), vec![0; 3 + depth]].concat();
+        assert_eq!(postcard::from_bytes::<Txn>(&nested(MAX_DEPTH)).unwrap().check(128), Ok(()));
+        let deepest = postcard::from_bytes(&nested(MAX_DEPTH)).unwrap();
+        assert!(txn(vec![Step::Txn(deepest)], Vec::new()).check(1_000).is_err(), "no replica could decode it");
+        assert!(postcard::from_bytes::<Txn>(&nested(1_000_000)).is_err());
+        assert!(postcard::from_bytes::<Txn>(&nested(1)).is_ok());
+    }
+}

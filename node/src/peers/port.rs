@@ -1,0 +1,23 @@
+//! The peer port: UDP for gossip, and TCP for streams.
+
+use std::io;
+use std::net::SocketAddr;
+
+use muster_cluster::world::net::{TcpListener, UdpSocket};
+
+/// How many free ports are tried. A port that is free for TCP may be taken for UDP.
+const PORT_TRIES: usize = 16;
+
+/// Binds UDP and TCP to the same port. Port 0 picks one that is free for both.
+pub async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+    let mut last = io::Error::from(io::ErrorKind::AddrInUse);
+    for _ in 0..PORT_TRIES {
+        let tcp = TcpListener::bind(address).await?;
+        match UdpSocket::bind(tcp.local_addr()?).await {
+            Ok(udp) => return Ok((udp, tcp)),
+            Err(error) if address.port() == 0 => last = error,
+            Err(error) => return Err(error),
+        }
+    }
+    Err(last)
+}

@@ -1,0 +1,615 @@
+//! The service behind `/cluster`, `/readyz` and `/metrics`. It combines the members that gossip knows with the replicas
+//! that replication knows, and passes changes to the leader.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use muster_api::cluster::{Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status};
+use muster_api::health::Check;
+use muster_api::quantity::{Size, Span};
+use muster_cluster::runtime::Cluster;
+use muster_cluster::{swim, world};
+use muster_ring_core::plan::{
+    Needed, {self},
+};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::members::discovery::Picture;
+use crate::members::roster::Roster;
+use crate::metrics::{Kind, Text};
+use crate::model::{Author, ReadError, Rejection, WriteError, settings};
+use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
+use crate::service::backup;
+use crate::service::kv::Keyspace;
+use crate::service::ring::Ring;
+use crate::storage::state::Reader;
+use crate::storage::{DiskSpace, Storage, StorageStatus};
+
+/// How often this node checks whether it knows the new leader.
+const LOOK: Duration = Duration::from_millis(10);
+
+/// Reads and changes the cluster, as this node knows it.
+#[derive(Debug)]
+pub(crate) struct Admin {
+    pub(crate) name: String,
+    pub(crate) keyspace: Arc<Keyspace>,
+    pub(crate) replication: Arc<Replication>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) roster: watch::Receiver<Arc<Roster>>,
+    pub(crate) gossip: Cluster,
+    pub(crate) registries: Option<watch::Receiver<Picture>>,
+    /// The reason why this node has no cluster yet, for people.
+    pub(crate) waits_for: watch::Receiver<Option<String>>,
+    /// The backups that may begin. Each keeps the tables and the memory of its moment.
+    pub(crate) backups: Arc<Semaphore>,
+}
+
+/// Why a request failed. Unless a variant says otherwise, nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AdminError {
+    /// There is no such member or setting.
+    #[error("{0}")]
+    NotFound(String),
+    /// The value is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The state of the cluster forbids it. The text says what to change first.
+    #[error("{0}")]
+    Conflict(String),
+    /// There is no leader, or it was not reached in time.
+    #[error("{0}; nothing was changed")]
+    NoLeader(String),
+    /// The change has begun, but did not end in time. It may still be made.
+    #[error("{0}")]
+    Timeout(String),
+    /// This node cannot answer now. Another one may.
+    #[error("{0}")]
+    NotReady(String),
+    /// The setting was not written, or may not have been.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl Admin {
+    /// The reason why this node takes no part in the cluster, for people.
+    fn trouble(&self) -> Option<String> {
+        let objection = self.replication.guard.eligibility().borrow().why_barred();
+        objection.or_else(|| self.waits_for.borrow().clone())
+    }
+
+    /// A warning about other clusters of this name that registries or gossip know, for people.
+    fn others(&self) -> Option<String> {
+        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().trouble());
+        registries.or_else(|| {
+            let (own, replaced) = (self.view.cluster_id(), self.view.replaced());
+            let roster = self.roster.borrow();
+            let mut alive = roster.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
+            alive.find_map(|entry| entry.card.told_of_another(own, &replaced))
+        })
+    }
+
+    /// The members.
+    pub(crate) fn members(&self) -> Members {
+        let roster = self.roster.borrow().clone();
+        let (voters, learners) = (self.view.voters(), self.view.learners());
+        let leader = self.view.leader();
+        let role = |id: Uuid| match (leader == Some(id), voters.contains(&id), learners.contains(&id)) {
+            (true, ..) => Some(Role::Leader),
+            (_, true, _) => Some(Role::Voter),
+            (_, _, true) => Some(Role::Learner),
+            _ => None,
+        };
+        let now = self.gossip.now();
+        // Gossip separates clusters by name only, and two may have the same one.
+        let own = self.view.cluster_id();
+        let ours = roster.members.iter().filter(|(_, entry)| !entry.card.is_of_another(own));
+        let members = ours.map(|(id, entry)| {
+            let heard = entry.last_heard.map(|heard| now.saturating_since(heard));
+            let heard = if *id == self.view.me() { Some(Duration::ZERO) } else { heard };
+            Member {
+                id: *id,
+                name: entry.card.name.clone(),
+                http: entry.card.http.clone(),
+                peer: entry.peer.to_string(),
+                state: state_of(entry.state),
+                incarnation: entry.incarnation,
+                role: role(*id),
+                priority: entry.card.priority,
+                last_seen_ms: heard.map(milliseconds),
+                round_trip_ms: entry.round_trip.map(to_the_microsecond),
+                suspected_by: entry.suspected_by.clone(),
+            }
+        });
+        // They still count as voters, and can be removed.
+        let forgotten = self.view.forgotten().into_iter().map(|id| Member {
+            id,
+            name: self.view.name(id),
+            http: String::new(),
+            peer: String::new(),
+            state: MemberState::Failed,
+            incarnation: 0,
+            role: role(id),
+            priority: 0,
+            last_seen_ms: None,
+            round_trip_ms: None,
+            suspected_by: Vec::new(),
+        });
+        let mut members: Vec<Member> = members.chain(forgotten).collect();
+        members.sort_by_key(|member| member.id);
+        Members { cluster_id: own, local: self.view.me(), leader, members }
+    }
+
+    /// Gossip's set of members: an LWW element set.
+    pub(crate) async fn state(&self) -> Result<State, AdminError> {
+        let state = self.gossip.state().await.map_err(|_| AdminError::NotReady("gossip has stopped".to_owned()))?;
+        let add_set = state.add_set.iter().map(|(id, (address, stamp))| (format!("{id}={address}"), stamp.to_bits()));
+        let removed = |(id, (address, stamp)): (&Uuid, &(Option<std::net::SocketAddr>, swim::Stamp))| {
+            let address = address.map(|address| address.to_string()).unwrap_or_default();
+            (format!("{id}={address}"), stamp.to_bits())
+        };
+        Ok(State { add_set: add_set.collect(), remove_set: state.remove_set.iter().map(removed).collect() })
+    }
+
+    /// The leader, if this node knows one.
+    pub(crate) fn leader(&self) -> Option<Leader> {
+        let id = self.view.leader()?;
+        let roster = self.roster.borrow().clone();
+        let card = roster.members.get(&id).map(|entry| entry.card.clone()).unwrap_or_default();
+        Some(Leader { id, name: card.name, http: card.http, term: self.view.figures().term })
+    }
+
+    /// The reason why this node knows no leader, for people.
+    pub(crate) fn no_leader_reason(&self) -> String {
+        match (self.trouble(), self.view.cluster_id(), self.registries.as_ref()) {
+            _ if self.view.has_no_space_to_begin() => self.view.why_disk_full(),
+            (Some(trouble), ..) => trouble,
+            (None, None, Some(picture)) => {
+                let picture = picture.borrow();
+                picture.trouble().unwrap_or_else(|| picture.story())
+            }
+            _ => self.view.why_no_leader(),
+        }
+    }
+
+    /// The state of this node.
+    pub(crate) fn status(&self) -> Status {
+        let figures = self.view.figures();
+        let roster = self.roster.borrow().clone();
+        let leader = self.view.leader();
+        let matched = self.view.matched();
+        let snapshots = self.replication.snapshots();
+        let forgotten = self.view.forgotten();
+        let replica = |id: Uuid| {
+            let index = if id == self.view.me() {
+                (figures.role == Some(EngineRole::Leader)).then_some(figures.last_log_index)
+            } else {
+                matched.get(&id).copied().flatten()
+            };
+            Replica {
+                id,
+                name: self.view.name(id),
+                matched_index: index,
+                lag: index.map(|index| figures.last_log_index.saturating_sub(index)),
+                state: match roster.members.get(&id) {
+                    Some(entry) => Some(state_of(entry.state)),
+                    None => forgotten.contains(&id).then_some(MemberState::Failed),
+                },
+                snapshot_percent: snapshots.get(&id).copied(),
+            }
+        };
+        Status {
+            id: self.view.me(),
+            name: self.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_id: self.view.cluster_id(),
+            role: figures.role.map(|role| match role {
+                EngineRole::Leader => Role::Leader,
+                EngineRole::Voter => Role::Voter,
+                EngineRole::Learner => Role::Learner,
+            }),
+            term: figures.term,
+            leader,
+            leader_since_ms: leader.and_then(|_| self.view.leader_since()).map(|since| milliseconds(since.elapsed())),
+            no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
+            last_log_index: figures.last_log_index,
+            committed_index: figures.committed_index,
+            applied_index: figures.applied_index,
+            revision: self.keyspace.revision(),
+            oldest_revision: self.keyspace.history().map(|history| history.oldest_revision()),
+            voters: self.view.voters().into_iter().map(replica).collect(),
+            learners: self.view.learners().into_iter().map(replica).collect(),
+            failures_tolerated: self.failures_tolerated(),
+            disk: self.disk(),
+            network: self.links(&roster),
+        }
+    }
+
+    fn disk(&self) -> Disk {
+        let status = self.storage.status();
+        let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
+        let ms = |duration: Duration| duration.as_secs_f64() * 1_000.0;
+        Disk {
+            log_bytes,
+            state_bytes,
+            history_bytes: status.history_bytes,
+            free_bytes: disk.free_bytes,
+            written_bytes: status.log_written + status.state_written,
+            applied_bytes,
+            sync_ms_p50: ms(sync_p50),
+            sync_ms_p99: ms(sync_p99),
+            full: disk.is_full(),
+            stalled_ms: disk.stalled().map(milliseconds),
+        }
+    }
+
+    /// The connections to other members, with the round trips that gossip measured.
+    fn links(&self, roster: &Roster) -> Vec<Link> {
+        let reach = self.replication.peers.reach();
+        let (own, replaced) = (self.view.cluster_id(), self.view.replaced());
+        let others = roster.members.iter().filter(|(id, _)| **id != self.view.me());
+        let link = |(id, entry): (&Uuid, &crate::members::roster::Entry)| {
+            let reached = reach.get(id);
+            let alive = entry.state == swim::MemberState::Alive;
+            let other_cluster = alive.then(|| entry.card.told_of_another(own, &replaced)).flatten();
+            let outdated = entry.card.outdated_warning(self.view.version()).filter(|_| alive);
+            Link {
+                id: *id,
+                connected: reached.is_some_and(|reach| reach.connected),
+                version: reached.and_then(|reach| reach.version),
+                round_trip_ms: entry.round_trip.map(to_the_microsecond),
+                last_error: other_cluster.or(outdated).or_else(|| reached.and_then(|reach| reach.last_error.clone())),
+            }
+        };
+        others.map(link).collect()
+    }
+
+    /// The replicated configuration.
+    pub(crate) fn config(&self) -> Config {
+        let stored = self.storage.state().configuration().borrow().clone();
+        Config {
+            voters: u32::try_from(settings::voters(&stored)).unwrap_or(u32::MAX),
+            replace_after: Span(settings::replace_after(&stored)).to_string(),
+            history_keep: Span(settings::history_keep(&stored)).to_string(),
+            history_size: Size(settings::history_size(&stored)).to_string(),
+        }
+    }
+
+    /// Changes a setting of the replicated configuration, and returns the new configuration.
+    pub(crate) async fn set_config(
+        &self,
+        name: &str,
+        value: &str,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<Config, AdminError> {
+        let invalid = |reason: String| AdminError::Invalid(format!("{name}: {reason}"));
+        let value = match name {
+            settings::VOTERS => {
+                let voters: std::num::NonZeroU32 = value
+                    .parse()
+                    .map_err(|_| invalid(format!("invalid value `{value}`; write a whole number from 1")))?;
+                voters.to_string()
+            }
+            settings::REPLACE_AFTER => settings::parse_replace_after(value).map_err(invalid)?.to_string(),
+            settings::HISTORY_KEEP => match value.parse::<Span>().map_err(|error| invalid(error.to_string()))? {
+                Span(keep) if keep < Duration::from_secs(1) => return Err(invalid("must be at least 1s".to_owned())),
+                keep => keep.to_string(),
+            },
+            settings::HISTORY_SIZE => match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
+                Size(..settings::SMALLEST_HISTORY) => return Err(invalid("must be at least 1MiB".to_owned())),
+                size => size.to_string(),
+            },
+            _ => {
+                let reason = format!(
+                    "there is no setting `{name}`; the settings are voters, replace_after, history_keep and history_size"
+                );
+                return Err(AdminError::NotFound(reason));
+            }
+        };
+        self.keyspace.configure(name, &value, author, timeout).await?;
+        Ok(self.config())
+    }
+
+    /// Begins a backup that includes every earlier write. Returns its revision and its bytes.
+    pub(crate) async fn backup(
+        &self,
+        timeout: Duration,
+    ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
+        let turn = self.backups.clone().try_acquire_owned();
+        let turn =
+            turn.map_err(|_| ReadError::NotReady("this node is making two backups already; retry later".to_owned()))?;
+        let deadline = Instant::now() + timeout;
+        self.keyspace.wait_for_history(deadline).await?;
+        self.keyspace.linearize(deadline).await?;
+        let (state, cluster) = (self.storage.state().clone(), self.view.cluster_id());
+        // One piece waits, so the thread reads the disk as fast as the client reads.
+        let ((begin, begun), (pieces, mut written)) = (oneshot::channel(), mpsc::channel(1));
+        world::spawn_blocking(move || {
+            let (reader, _turn) = (state.reader(), turn);
+            let _: Result<_, _> = begin.send(reader.as_ref().map(Reader::revision).map_err(Clone::clone));
+            let send = |piece| pieces.blocking_send(Ok(piece)).map_or(Break(()), Continue);
+            if let Err(error) = reader.and_then(|reader| backup::write(&reader, cluster, send)) {
+                let _: Result<_, _> = pieces.blocking_send(Err(error));
+            }
+        });
+        let revision = begun.await.map_err(|_| ReadError::Storage("a backup has panicked".to_owned()))??;
+        Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
+    }
+
+    /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.
+    pub(crate) async fn transfer(
+        &self,
+        to: Option<Uuid>,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<Leader, AdminError> {
+        let deadline = Instant::now() + timeout;
+        let before = self.view.leadership().borrow().leader;
+        self.replication.requests.transfer(to, author, deadline).await.map_err(|refusal| self.refused(refusal))?;
+        // This node may hear from the new leader up to a heartbeat after the transfer.
+        let is_new = |leader| to.map_or(before != Some(leader), |to| to == leader);
+        let known = async {
+            while !self.view.leader().is_some_and(is_new) {
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        let _: Result<_, _> = tokio::time::timeout_at(deadline, known).await;
+        self.leader().filter(|leader| to.is_none_or(|to| to == leader.id)).ok_or_else(|| {
+            AdminError::Timeout(
+                "the leadership was transferred, but this node has not heard from the new leader yet".to_owned(),
+            )
+        })
+    }
+
+    /// Removes a member that `is_live`, or a dead one.
+    pub(crate) async fn remove(
+        &self,
+        id: Uuid,
+        is_live: bool,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<(), AdminError> {
+        let (requests, deadline) = (&self.replication.requests, Instant::now() + timeout);
+        let removed = if is_live {
+            requests.leave(id, author, deadline).await
+        } else {
+            requests.remove(id, author, deadline).await
+        };
+        removed.map_err(|refusal| self.refused(refusal))
+    }
+
+    /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
+    pub(crate) async fn forget(
+        &self,
+        ring: &Ring,
+        id: Uuid,
+        force: bool,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<(), AdminError> {
+        let deadline = Instant::now() + timeout;
+        let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
+        let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
+        loop {
+            let change = match plan::forget(&ring.layout(), id, force) {
+                Ok(None) => return Ok(()),
+                Err(Needed::Unknown) => return Err(AdminError::NotFound(format!("the ring has no member {id}"))),
+                Ok(Some(_)) | Err(_) if ring.is_alive(id) => {
+                    return refuse(format!(
+                        "{name} is alive, and gives its data to others when it leaves: `muster leave`"
+                    ));
+                }
+                Err(Needed::Member) => {
+                    return refuse(format!("{name} is still a member of the cluster; `muster remove` removes it"));
+                }
+                Err(Needed::Owner(slots)) => {
+                    return refuse(format!(
+                        "{name} still owns {slots} slots; `muster ring` shows when others have them. If they cannot \
+                         move because a second disk is lost, see `--force` in `muster ring forget --help`"
+                    ));
+                }
+                Ok(Some(change)) => change,
+            };
+            let version = change.version;
+            self.keyspace.change_layout(change, author, deadline.saturating_duration_since(Instant::now())).await?;
+            // Another change may have come first. The next turn shows it.
+            while ring.layout().version < version {
+                if Instant::now() >= deadline {
+                    let why =
+                        "the cluster has agreed, but this node has not seen the change yet; look at `muster ring`";
+                    return Err(AdminError::Timeout(why.to_owned()));
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        }
+    }
+
+    fn refused(&self, refusal: AdminRefusal) -> AdminError {
+        match refusal {
+            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.why_unanswered()),
+            AdminRefusal::NotFound(reason) => AdminError::NotFound(reason),
+            AdminRefusal::Conflict(reason) => AdminError::Conflict(reason),
+            AdminRefusal::Timeout(reason) => AdminError::Timeout(reason),
+            AdminRefusal::Denied(error) => WriteError::Rejected(Rejection::Denied(error)).into(),
+        }
+    }
+
+    fn check_disk(&self) -> Check {
+        let StorageStatus { failed, disk, .. } = self.storage.status();
+        let (free, needed) = (disk.free_bytes >> 20, disk.needed_bytes >> 20);
+        let message = match (failed, disk.stalled(), disk.space) {
+            (Some(why), ..) => format!("{why}; restart the node once the disk works"),
+            (None, Some(since), _) => format!(
+                "the disk has not answered for {} s; this node neither leads nor acknowledges writes until it does",
+                since.as_secs()
+            ),
+            (None, None, DiskSpace::Low) => format!(
+                "the disk is full: {free} MiB are free, {needed} MiB are needed; this node serves reads and deletes, \
+                 and takes new values once there is space"
+            ),
+            (None, None, DiskSpace::Critical) => format!(
+                "the disk is full: {free} MiB are free, {needed} MiB are needed; this node serves reads, and takes \
+                 writes once there is space"
+            ),
+            (None, None, DiskSpace::Ok) => return Check { ok: true, message: format!("{free} MiB are free") },
+        };
+        Check { ok: false, message }
+    }
+
+    /// The checks of `/readyz`.
+    pub(crate) fn health_checks(&self) -> BTreeMap<String, Check> {
+        let leader = match self.leader() {
+            Some(leader) => Check { ok: true, message: format!("{} leads in term {}", leader.name, leader.term) },
+            None => Check { ok: false, message: self.no_leader_reason() },
+        };
+        let disk = self.check_disk();
+        let cluster_id = self.view.cluster_id();
+        let cluster = match (self.trouble(), self.others()) {
+            (Some(trouble), _) => Check { ok: false, message: trouble },
+            // Only a warning: one stray node must not make load balancers drop every member of a working cluster.
+            (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
+            (None, None) => match cluster_id {
+                Some(id) => Check { ok: true, message: format!("part of cluster {id}") },
+                None => Check { ok: false, message: "not part of a cluster yet".to_owned() },
+            },
+        };
+        let replica = match self.replication.reads.has_caught_up() {
+            true => Check { ok: true, message: "this node has caught up with the others since its start".to_owned() },
+            false => Check { ok: false, message: "this node has yet to catch up with the others".to_owned() },
+        };
+        let checks = [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica)];
+        checks.map(|(name, check)| (name.to_owned(), check)).into()
+    }
+
+    /// On the leader, the entries that the slowest replica lacks. Elsewhere, the committed ones that are not applied.
+    pub(crate) fn lag(&self) -> u64 {
+        let figures = self.view.figures();
+        let slowest = self.view.matched().into_values().map(Option::unwrap_or_default).min();
+        slowest.map_or(figures.committed_index.saturating_sub(figures.applied_index), |matched| {
+            figures.last_log_index.saturating_sub(matched)
+        })
+    }
+
+    /// How many more voters may fail before writes stop.
+    pub(crate) fn failures_tolerated(&self) -> u32 {
+        u32::try_from(self.view.failures_tolerated()).unwrap_or(u32::MAX)
+    }
+
+    /// Adds the figures of replication, gossip and disk to `/metrics`.
+    pub(crate) async fn collect(&self, into: &mut Text) {
+        let figures = self.view.figures();
+        let leads = figures.role == Some(EngineRole::Leader);
+        into.gauge("muster_raft_term", "The term.", figures.term);
+        into.gauge("muster_raft_leader", "Whether this node leads.", u8::from(leads));
+        let has_leader = u8::from(self.view.leader().is_some());
+        into.gauge("muster_has_leader", "Whether this node hears a leader, or leads a majority.", has_leader);
+        into.gauge("muster_raft_last_log_index", "Last entry in the log.", figures.last_log_index);
+        into.gauge("muster_raft_committed_index", "Last committed entry.", figures.committed_index);
+        into.gauge("muster_raft_applied_index", "Last entry applied here.", figures.applied_index);
+        into.gauge("muster_raft_snapshot_index", "Last entry that the last snapshot covers.", figures.snapshot_index);
+        into.gauge(
+            "muster_raft_purged_index",
+            "Last entry that the log holds no more: a replica that lacks it is sent a snapshot.",
+            figures.purged_index,
+        );
+        into.gauge(
+            "muster_cluster_version",
+            "Cluster version: 1 once all nodes run release 3.4.",
+            self.view.version().0,
+        );
+        into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
+        let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());
+        into.gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
+        into.gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watches());
+        into.gauge(
+            "muster_leases",
+            "Leases, including those of keys with a TTL.",
+            self.storage.state().lessor().count(),
+        );
+        into.gauge("muster_sessions", "Retry sessions of clients and nodes.", self.storage.state().sessions());
+        into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
+        into.family("muster_replica_lag_entries", Kind::Gauge, "Entries a replica is behind; on the leader.");
+        for (id, matched) in self.view.matched() {
+            let lag = figures.last_log_index.saturating_sub(matched.unwrap_or(0));
+            into.sample("muster_replica_lag_entries", &[("member", &id.to_string())], lag);
+        }
+        let status = self.storage.status();
+        let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
+        into.gauge("muster_disk_log_bytes", "Bytes that the log takes.", log_bytes);
+        into.gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
+        into.gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
+        into.gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
+        into.family("muster_disk_written_bytes_total", Kind::Counter, "Bytes written to the disk.");
+        for (part, bytes) in [("log", status.log_written), ("state", status.state_written)] {
+            into.sample("muster_disk_written_bytes_total", &[("part", part)], bytes);
+        }
+        into.counter("muster_applied_bytes_total", "Bytes of keys and values that clients wrote.", applied_bytes);
+        into.gauge(
+            "muster_disk_full",
+            "Whether new values are refused because the disk is full.",
+            u8::from(disk.is_full()),
+        );
+        into.gauge(
+            "muster_disk_stalled_seconds",
+            "How long the disk has not answered; 0: it answers.",
+            disk.stalled().map_or(0.0, |since| since.as_secs_f64()),
+        );
+        into.family("muster_disk_sync_seconds", Kind::Gauge, "Percentiles of the last log syncs.");
+        for (quantile, sync) in [("0.5", sync_p50), ("0.99", sync_p99)] {
+            into.sample("muster_disk_sync_seconds", &[("quantile", quantile)], sync.as_secs_f64());
+        }
+        self.collect_gossip(into).await;
+    }
+
+    async fn collect_gossip(&self, into: &mut Text) {
+        into.family(
+            "muster_members",
+            Kind::Gauge,
+            "Members as gossip sees them; a voter that it knows no more has failed.",
+        );
+        let roster = self.roster.borrow().clone();
+        let forgotten = self.view.forgotten().len();
+        for (state, label) in [
+            (swim::MemberState::Alive, "alive"),
+            (swim::MemberState::Suspect, "suspect"),
+            (swim::MemberState::Failed, "failed"),
+            (swim::MemberState::Left, "left"),
+        ] {
+            let known = roster.members.values().filter(|entry| entry.state == state).count();
+            let count = if state == swim::MemberState::Failed { known + forgotten } else { known };
+            into.sample("muster_members", &[("state", label)], count);
+        }
+        if let Ok(metrics) = self.gossip.metrics().await {
+            crate::members::gossip::collect(&metrics, into);
+        }
+        if let Ok(report) = self.gossip.report().await {
+            crate::members::gossip::collect_report(&report, into);
+        }
+    }
+}
+
+fn state_of(state: swim::MemberState) -> MemberState {
+    match state {
+        swim::MemberState::Alive => MemberState::Alive,
+        swim::MemberState::Suspect => MemberState::Suspect,
+        swim::MemberState::Failed => MemberState::Failed,
+        swim::MemberState::Left => MemberState::Left,
+    }
+}
+
+/// Milliseconds with three digits behind the point, as far as binary fractions can.
+fn to_the_microsecond(duration: Duration) -> f64 {
+    // Exact below 2^53 microseconds, some 285 years.
+    duration.as_micros() as f64 / 1_000.0
+}
+
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,59 @@
+//! Leases. The log has their grants, and the leader keeps their time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Keyspace;
+use crate::model::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
+use crate::raft::{LeaseCall, LeaseTime};
+use crate::storage::state::State;
+
+impl Keyspace {
+    /// Creates a lease, waiting like [`Self::write`]. Without an `id`, the cluster picks one.
+    pub async fn grant(
+        &self,
+        id: Option<LeaseId>,
+        ttl: Duration,
+        origin: Origin,
+        timeout: Duration,
+    ) -> Result<LeaseId, WriteError> {
+        let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        match self.change(grant, origin, Instant::now() + timeout).await? {
+            Outcome::Granted(id) => Ok(id),
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// Starts the time of a lease again, and returns its time to live. After an error, it may have been renewed.
+    pub async fn renew(&self, id: LeaseId, timeout: Duration) -> Result<Duration, ReadError> {
+        Ok(self.ask_lessor(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
+    }
+
+    /// The time of a lease, and up to `limit` of its keys.
+    pub async fn lease(
+        &self,
+        id: LeaseId,
+        start_after: Option<Bytes>,
+        limit: usize,
+        timeout: Duration,
+    ) -> Result<(LeaseTime, Vec<Bytes>), ReadError> {
+        let deadline = Instant::now() + timeout;
+        let time = self.ask_lessor(LeaseCall { id, renew: false }, deadline).await?;
+        self.linearize(deadline).await?;
+        let keys = move |state: &State| Ok(state.reader()?.leased(id, start_after.as_deref(), limit)?);
+        Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
+    }
+
+    /// All leases. The read is linearizable.
+    pub async fn leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
+        self.linearize(Instant::now() + timeout).await?;
+        Ok(self.state.lessor().ids())
+    }
+
+    async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
+        self.wait_for_history(deadline).await?;
+        Ok(self.ask_leader(deadline, || self.leases.ask(call)).await?.ok_or(Rejection::NoLease(call.id))?)
+    }
+}

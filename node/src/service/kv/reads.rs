@@ -1,0 +1,196 @@
+//! Reads and watches. This node answers them, once its data is as fresh as the client wants.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use super::Keyspace;
+use crate::model::{Freshness, Keys, Page, PageQuery, ReadError, Reading, Rejection, Versioned};
+use crate::raft::Point;
+use crate::service::watch::Watcher;
+use crate::storage::state::{Hold, Progress, Reader, State, Version};
+use crate::uptime::Uptime;
+
+impl Keyspace {
+    /// Reads a key, as it is or as it was at a revision. Waits up to `timeout` for the wanted freshness.
+    pub async fn get(
+        &self,
+        key: &[u8],
+        revision: Option<u64>,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Reading<Option<Versioned>>, ReadError> {
+        if revision.is_some() {
+            let key = key.to_vec();
+            return Box::pin(self.read(revision, freshness, timeout, move |reader| reader.get(&key, revision))).await;
+        }
+        // Most reads wait for nothing. The boxes keep their future small.
+        let deadline = Instant::now() + timeout;
+        match freshness == Freshness::default() {
+            true => self.has_data()?,
+            false => Box::pin(self.refresh(freshness, deadline)).await?,
+        }
+        let fresh_at = self.reads.fresh_at();
+        let (data, revision) = match self.state.cached(key)? {
+            Some((found, revision)) => (Some(found), revision),
+            None => Box::pin(self.disk.get(key, deadline)).await?,
+        };
+        Ok(self.reading(data, revision, fresh_at))
+    }
+
+    /// Lists a page of keys, waiting like [`Self::get`].
+    pub async fn list(
+        &self,
+        query: PageQuery,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Reading<Page>, ReadError> {
+        self.read(query.revision, freshness, timeout, move |reader| reader.page(&query)).await
+    }
+
+    /// Lists the changes of a key as [`Reader::versions`] does, waiting like [`Self::get`].
+    pub async fn versions(
+        &self,
+        key: Bytes,
+        (revision, limit): (Option<u64>, usize),
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Reading<(Vec<Version>, bool)>, ReadError> {
+        self.wait_for_history(Instant::now() + timeout).await?;
+        self.read(revision, freshness, timeout, move |reader| reader.versions(&key, revision, limit)).await
+    }
+
+    /// Watches keys from a revision on, or else from now on. Waits like [`Self::get`].
+    pub async fn watch(
+        &self,
+        keys: Keys,
+        from: Option<u64>,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Watcher, ReadError> {
+        let deadline = Instant::now() + timeout;
+        self.wait_for_history(deadline).await?;
+        self.refresh(freshness, deadline).await?;
+        let Progress { revision, history, .. } = *self.progress.borrow();
+        let oldest = history.unwrap_or_default().oldest_event();
+        match from.unwrap_or(revision + 1) {
+            from if from < oldest => Err(Rejection::Compacted { oldest }.into()),
+            from => Ok(self.watches.watch(keys, from)),
+        }
+    }
+
+    /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        revision: Option<u64>,
+        freshness: Freshness,
+        timeout: Duration,
+        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<Reading<T>, ReadError> {
+        let deadline = Instant::now() + timeout;
+        if let Some(revision) = revision {
+            self.wait_for_history(deadline).await?;
+            self.catch_up(revision, deadline).await?;
+        }
+        self.refresh(freshness, deadline).await?;
+        let fresh_at = self.reads.fresh_at();
+        let read = |state: &State| state.reader().and_then(|reader| Ok((read(&reader)?, reader.revision())));
+        let (data, latest) = self.disk.run(deadline, read).await?;
+        Ok(self.reading(data, latest, fresh_at))
+    }
+
+    /// Keeps the present revision readable, and an older `revision` too. Take it before the first step of a read that
+    /// has several.
+    pub fn hold_history(&self, revision: Option<u64>) -> Hold {
+        self.state.hold_history(revision.unwrap_or(u64::MAX).min(self.revision()))
+    }
+
+    /// Waits for a change of a key after a revision, or until a compaction hides whether there was one. False: `until`
+    /// came first.
+    pub async fn changed(&self, key: Bytes, after: u64, until: Instant, timeout: Duration) -> Result<bool, ReadError> {
+        let watcher = self.watch(Keys::One(key), Some(after + 1), Freshness::default(), timeout);
+        let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
+        match tokio::select! { change = change => change, stopping = self.stopped() => Err(stopping) } {
+            Ok(change) => Ok(change.is_some()),
+            Err(ReadError::Rejected(_)) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits until this node has applied `revision`, or knows that no node has.
+    pub async fn catch_up(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
+        if self.revision() < revision { self.linearize(deadline).await } else { Ok(()) }
+    }
+
+    /// Has a majority confirm the commit index, and waits until this node has applied it. Each retry asks for a new
+    /// index.
+    pub async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
+        let point = self.ask_leader(deadline, || self.reads.confirm()).await?;
+        tokio::select! {
+            // Usually, the entry is applied already.
+            biased;
+            applied = self.wait_applied(point, deadline) => applied,
+            stopping = self.stopped() => Err(stopping),
+        }
+    }
+
+    fn reading<T>(&self, data: T, revision: u64, fresh_at: Option<Uptime>) -> Reading<T> {
+        let staleness = fresh_at.map(Uptime::elapsed);
+        Reading { data, revision, staleness, leader: self.view.leader() }
+    }
+
+    /// Waits until this node's state is as fresh as wanted.
+    async fn refresh(&self, freshness: Freshness, deadline: Instant) -> Result<(), ReadError> {
+        if let Some(revision) = freshness.min_revision {
+            self.wait_revision(revision, deadline).await?;
+        }
+        let too_stale = |limit: Duration| self.reads.staleness().is_none_or(|staleness| staleness > limit);
+        if freshness.linearizable {
+            self.linearize(deadline).await?;
+        } else if let Some(limit) = freshness.max_staleness.filter(|limit| too_stale(*limit)) {
+            // A linearizable read meets every limit, because it is confirmed after the request has arrived.
+            self.linearize(deadline).await.map_err(|error| match error {
+                ReadError::NoLeader(reason) | ReadError::TooStale(reason) => ReadError::TooStale(format!(
+                    "this node could not prove within the timeout that its data is at most {} ms old: {reason}; use \
+                     another node or a larger `max_staleness`",
+                    limit.as_millis()
+                )),
+                other => other,
+            })?;
+        }
+        self.has_data()
+    }
+
+    async fn wait_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
+        if self.revision() >= revision {
+            return Ok(());
+        }
+        let reached = tokio::select! {
+            reached = timeout_at(deadline, self.arrivals.reached(revision)) => reached.is_ok(),
+            stopping = self.stopped() => return Err(stopping),
+        };
+        if reached {
+            return Ok(());
+        }
+        Err(ReadError::TooStale(format!(
+            "this node has applied revision {} and did not reach {revision} within the timeout",
+            self.revision()
+        )))
+    }
+
+    async fn wait_applied(&self, point: Point, deadline: Instant) -> Result<(), ReadError> {
+        let mut progress = self.progress.clone();
+        let reached = |progress: &Progress| progress.applied.is_some_and(|applied| applied.index >= point.index);
+        match timeout_at(deadline, progress.wait_for(reached)).await {
+            Ok(Ok(_)) => {
+                self.reads.applied(point);
+                Ok(())
+            }
+            _ => {
+                let reason = "this node is behind the leader and did not catch up in time; use another one".to_owned();
+                Err(ReadError::TooStale(reason))
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Keeps the history within its age and its size.
+//!
+//! For the age, the leader proposes compactions. Each node limits the size by itself, because disks differ and a full
+//! one may take no more log entries.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::world;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::model::{ClusterOperation, Operation, Write, settings};
+use crate::raft::{ClusterView, Proposer};
+use crate::storage::state::State;
+use crate::storage::{DiskSpace, DiskState};
+
+const TICK: Duration = Duration::from_secs(1);
+/// Files are deleted two ticks after their compaction. Until then, watches can catch up.
+const GRACE: usize = 2;
+/// A compaction by age drops at least a hundredth of `history_keep`, so that few entries are needed.
+const STEPS: u32 = 100;
+
+/// When this node had which revision. After a start it knows nothing earlier, which only keeps the history longer.
+#[derive(Debug, Default)]
+struct Ages(VecDeque<(Instant, u64)>);
+
+impl Ages {
+    /// Notes the present revision, and returns one that was the latest `keep` ago or earlier.
+    fn floor(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
+        if self.0.back().is_none_or(|(at, last)| *last != revision && now - *at >= keep / STEPS) {
+            self.0.push_back((now, revision));
+        }
+        let is_old = |(at, _): &(Instant, u64)| now - *at >= keep;
+        while self.0.get(1).is_some_and(is_old) {
+            self.0.pop_front();
+        }
+        self.0.front().filter(|first| is_old(first)).map(|(_, revision)| *revision)
+    }
+}
+
+/// The size limit of a history that has `bytes` now. It gets at most half of the space that is free or that it takes.
+fn limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
+    let half = bytes.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
+    wanted.min(half.max(settings::SMALLEST_HISTORY))
+}
+
+/// Runs until it is dropped.
+pub(super) async fn run(
+    view: Arc<ClusterView>,
+    proposer: Proposer,
+    state: Arc<State>,
+    disk: watch::Receiver<DiskState>,
+) {
+    let (mut ages, mut earlier, progress) = (Ages::default(), VecDeque::new(), state.progress());
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let (now, disk, configuration) = (*progress.borrow(), *disk.borrow(), view.configuration().borrow().clone());
+        state.limit_history(limit(settings::history_size(&configuration), state.history_bytes(), &disk));
+        let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
+        let write: Option<Write> = match now.history {
+            _ if !view.leads() => None,
+            None => view.without_history().is_empty().then(|| ClusterOperation::BeginHistory.into()),
+            Some(history) => {
+                by_age.filter(|floor| *floor > history.floor).map(|floor| Operation::Compact(floor).into())
+            }
+        };
+        if let Some(write) = write {
+            // The next tick retries if this fails.
+            let _: Result<_, _> = proposer.propose_here(vec![write], Instant::now() + TICK).await;
+        }
+        earlier.push_back(*progress.borrow());
+        let due = if earlier.len() > GRACE { earlier.pop_front() } else { None };
+        // A table needs space, and the state is flushed first.
+        if let Some(due) = due.filter(|due| state.has_old_history(due) && disk.space != DiskSpace::Critical) {
+            let state = state.clone();
+            if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_history(&due)).await {
+                log::warn!("the old history was not deleted: {error}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_revision_of_the_last_hour_stays_readable() {
+        let (start, hour, mut ages) = (Instant::now(), Duration::from_secs(3_600), Ages::default());
+        for second in 0..10_000 {
+            // One write a second, for 5,000 s.
+            let floor = ages.floor(start + Duration::from_secs(second), second.min(5_000), hour);
+            let an_hour_ago = second.checked_sub(3_600).map(|then| then.min(5_000));
+            assert!(floor <= an_hour_ago && floor.map(|floor| floor + 36) >= an_hour_ago, "{floor:?} at {second}");
+            assert!(ages.0.len() <= 102);
+        }
+        assert_eq!(ages.floor(start + 9 * hour, 5_000, hour), Some(5_000));
+    }
+
+    #[test]
+    fn a_small_disk_has_a_short_history() {
+        let disk = |free: u64| DiskState { free_bytes: free << 20, needed_bytes: 100 << 20, ..DiskState::default() };
+        let mib = |bytes: u64, free| limit(1 << 30, bytes << 20, &disk(free)) >> 20;
+        assert_eq!([mib(0, 10_000), mib(0, 240), mib(60, 180), mib(10, 50)], [1_024, 70, 70, 1]);
+    }
+}

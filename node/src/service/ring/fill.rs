@@ -1,0 +1,202 @@
+//! Moves data: a node copies the slots that it will own, and hands off those that it does not own any more.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, stream};
+use muster_ring_core::quorum::majority;
+use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::ANSWER;
+use super::service::Ring;
+use super::throttle::{LEAST, cost};
+use super::wire::{RingAnswer, RingCall};
+use crate::storage::ring::{RingStore, Versions, range_digest};
+use crate::storage::state::StateError;
+
+/// The pause after a failure, for example while an owner is away.
+const RETRY: Duration = Duration::from_secs(1);
+/// How long a page may take. The sender's throttle may queue it behind the pages for all other new owners.
+const PAGE_ANSWER: Duration = Duration::from_secs(600);
+/// Slots that are moved at once.
+const SLOTS: usize = 16;
+/// Records of a slot that are sent to an owner at once. Only a thousand requests may wait for a peer.
+const AT_ONCE: usize = 8;
+
+/// Runs until the node stops.
+pub(super) async fn run(ring: Arc<Ring>) {
+    let mut layout = ring.layout.clone();
+    loop {
+        let now = layout.borrow_and_update().clone();
+        let Some(me) = now.number(ring.me) else {
+            if layout.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        // The files should be open before the first request needs them.
+        if now.slots.iter().any(|slot| slot.is_held_by(me))
+            && let Err(error) = ring.store().await
+        {
+            log::warn!("the records of the ring cannot be opened: {error}");
+        }
+        ring.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
+        // Others may have deleted what a forgotten member still has.
+        let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && ring.has_store();
+        let (mut fills, mut hand_offs) = (Vec::new(), Vec::new());
+        for (at, slot) in now.slots.iter().enumerate() {
+            if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
+                fills.push(fill(&ring, &now, at, slot));
+            } else if hands_off && !slot.is_held_by(me) {
+                hand_offs.push(hand_off(&ring, &now, at, slot));
+            }
+        }
+        // The fills come first, because a move waits for them.
+        let mut complete = move_all(fills).await;
+        complete &= move_all(hand_offs).await;
+        // While slots move, more removals follow.
+        complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
+        // A crash must not bring back what others may delete from now on.
+        if complete && let Err(error) = ring.keep_removals().await {
+            log::warn!("the records that were handed off cannot be removed for good: {error}");
+            complete = false;
+        }
+        if complete {
+            ring.handed_off.store(now.version, Ordering::Relaxed);
+        }
+        let wait = if complete { Duration::from_secs(3600) } else { RETRY };
+        if matches!(timeout(wait, layout.changed()).await, Ok(Err(_))) {
+            return;
+        }
+    }
+}
+
+/// Moves a few slots at a time. Returns whether all have moved.
+async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
+    let (mut moved, mut complete) = (stream::iter(moves).buffer_unordered(SLOTS), true);
+    while let Some(done) = moved.next().await {
+        complete &= done.unwrap_or_else(|error| {
+            log::warn!("a part of the ring cannot be moved: {error}");
+            false
+        });
+    }
+    complete
+}
+
+/// Copies a slot from a majority of its owners. Returns false if too few of them have answered in this epoch.
+async fn fill(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+    if ring.filled.lock().contains(&(at, slot.epoch)) {
+        return Ok(true);
+    }
+    let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| layout.id(*owner)).collect();
+    // Usually only the first owner sends records, so the order rotates to spread the load.
+    let first = at % owners.len().max(1);
+    owners.rotate_left(first);
+    owners.sort_by_key(|owner| !ring.is_alive(*owner));
+    let mut copied = 0;
+    for owner in owners {
+        copied += usize::from(owner == ring.me || copy_from(ring, layout, owner, at, slot.epoch).await?);
+        #[cfg(simulated)]
+        let copied = super::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
+        if copied >= majority(slot.owners.len()) {
+            ring.store().await?.settle().await?;
+            ring.filled.lock().insert((at, slot.epoch));
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The digest of all records of a slot; 0: there are none.
+pub(super) fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
+    layout.ranges(slot).try_fold(0, |all, range| Ok(all ^ store.digest(range)?))
+}
+
+async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch: u64) -> Result<bool, StateError> {
+    let (store, mut after) = (ring.store().await?, None);
+    loop {
+        let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot)? };
+        let Ok(RingAnswer::Page { records, more }) = ring.calls.call(owner, call, PAGE_ANSWER).await else {
+            return Ok(false);
+        };
+        ring.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
+        let keys: Vec<_> = records.iter().map(|(key, _)| ring.ring_key(key)).collect();
+        try_join_all(keys.iter().map(|key| store.load(key))).await?;
+        let merge = || {
+            // The move may have been called off meanwhile. A full disk must leave room for requests.
+            if !ring.layout().is_in_epoch(layout.hashes(slot).0, epoch) || !records.is_empty() && ring.is_full() {
+                return Ok(None);
+            }
+            let merges = keys.into_iter().zip(&records).map(|(key, (_, record))| store.merge(key, record));
+            merges.collect::<Result<Vec<_>, _>>().map(Some)
+        };
+        let Some(mut merges) = ring.throttle.run(merge).await? else { return Ok(false) };
+        if let Some(last) = merges.pop() {
+            last.await?;
+        }
+        match records.into_iter().next_back() {
+            Some((last, _)) if more => after = Some(last),
+            _ => return Ok(true),
+        }
+    }
+}
+
+/// Removes the records of a slot once every owner has them. Returns false if an owner lacks some, and does not take
+/// them.
+async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+    let store = ring.store().await?;
+    for range in layout.ranges(at) {
+        // 0: there are no records.
+        while store.digest(range)? != 0 {
+            // The next owners would get the records twice.
+            if slot.next.is_some() {
+                return Ok(false);
+            }
+            store.settle().await?;
+            let records = store.versions(range).await?;
+            ring.throttle.spend(records.len() * LEAST).await;
+            let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
+            if join_all(given).await.contains(&false) {
+                return Ok(false);
+            }
+            let remove = || {
+                // An owner that has since lost the slot may be handing off its own copy to this node.
+                if !ring.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+                    return Ok(false);
+                }
+                // The records include this node's own writes, so it must continue as a new actor.
+                ring.actors.replace(range.bounds().0);
+                store.remove(range, range_digest(&records), records).map(|()| true)
+            };
+            if !ring.throttle.run(remove).await? {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Sends an owner those records of a range that it lacks. Usually it has copied all of them. Returns whether it has
+/// them now.
+async fn give(ring: &Ring, layout: &Layout, range: HashRange, records: &Versions, owner: NodeNumber) -> bool {
+    let Some(id) = ring.live_id(layout, owner) else { return false };
+    let versions = RingCall::Versions { range: range.number, digest: range_digest(records) };
+    let theirs: BTreeSet<(Bytes, u64)> = match ring.calls.call(id, versions, ANSWER).await {
+        Ok(RingAnswer::Versions(Some(theirs))) => theirs.into_iter().collect(),
+        Ok(RingAnswer::Versions(None)) => return true,
+        _ => return false,
+    };
+    let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.name(), **digest)));
+    for some in lacking.collect::<Vec<_>>().chunks(AT_ONCE) {
+        if join_all(some.iter().map(|(key, _)| ring.send_record(owner, key))).await.contains(&false) {
+            return false;
+        }
+    }
+    true
+}

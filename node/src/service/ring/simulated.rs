@@ -1,0 +1,120 @@
+//! For a simulated world: the ring keyspace without HTTP, and rules that a test breaks on purpose, to prove that it would
+//! notice.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_cluster::world;
+use muster_ring_core::quorum::Consistency;
+use muster_ring_core::{HashRange, Layout, Record, VersionVector};
+use tokio::sync::watch;
+
+use super::service::Ring;
+use super::wire::{Change, RingError, RingRequest};
+use crate::storage::ring::{Versions, range_digest};
+
+thread_local! {
+    static BROKEN: Cell<Option<BrokenRule>> = const { Cell::new(None) };
+}
+
+/// A defect that a test must notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BrokenRule {
+    /// A read does not store what it returns.
+    NoWriteBack,
+    /// A new owner copies a slot from one owner instead of a majority.
+    FillsFromOne,
+    /// An owner removes all tombstones, without waiting for the horizon.
+    NoHorizon,
+    /// An owner stores a copy that was sent before the horizon passed it.
+    TakesLateCopies,
+}
+
+impl BrokenRule {
+    /// Plays a scene in which all nodes of this thread have the defect.
+    pub fn during<T>(self, scene: impl FnOnce() -> T) -> T {
+        BROKEN.set(Some(self));
+        let result = scene();
+        BROKEN.set(None);
+        result
+    }
+
+    pub(super) fn applies(self) -> bool {
+        BROKEN.get() == Some(self)
+    }
+
+    /// Returns `wrong` if the nodes have this defect, and `right` otherwise.
+    pub(super) fn replace<T>(self, right: T, wrong: T) -> T {
+        if self.applies() { wrong } else { right }
+    }
+}
+
+/// The ring keyspace of a node.
+#[derive(Debug, Clone)]
+pub struct SimulatedRing(pub(crate) Arc<Ring>);
+
+impl SimulatedRing {
+    /// Reads a key or writes it: the context and the new value.
+    ///
+    /// # Errors
+    /// The reason, and whether a write may take effect nevertheless.
+    pub async fn request(
+        &self,
+        key: &str,
+        write: Option<(Option<VersionVector>, Option<Bytes>)>,
+        consistency: Consistency,
+        timeout: Duration,
+    ) -> Result<Record, (String, bool)> {
+        let change = write.map(|(seen, value)| {
+            let (id, sent_before, content_type) = (world::random(), None, None);
+            Change { id, sent_before, seen, value, content_type }
+        });
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        let found = self.0.request(RingRequest { key, change, consistency, timeout }).await;
+        found.map(|found| found.record).map_err(|error| {
+            // A write to a disk that fails may have reached it.
+            let may_apply = matches!(error, RingError::Unknown(_) | RingError::Storage(_));
+            (error.to_string(), may_apply)
+        })
+    }
+
+    /// All records on this node's disk.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn records(&self) -> Result<Vec<(String, Record)>, String> {
+        if !self.0.has_store() {
+            return Ok(Vec::new());
+        }
+        let store = self.0.store().await.map_err(|error| error.0)?;
+        store.settle().await.map_err(|error| error.0)?;
+        let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.0)?;
+        let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+        Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
+    }
+
+    /// Removes the record of a key from this node's disk, without a tombstone.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn lose(&self, key: &str) -> Result<(), String> {
+        let (store, key) = (self.0.store().await.map_err(|error| error.0)?, self.0.ring_key(key.as_bytes()));
+        let layout = self.layout();
+        let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
+        let lose =
+            |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
+        store.versions(range).await.and_then(lose).map_err(|error| error.0)
+    }
+
+    /// Follows the layout that this node uses.
+    pub fn layouts(&self) -> watch::Receiver<Arc<Layout>> {
+        self.0.layout.clone()
+    }
+
+    /// The layout as this node knows it.
+    pub fn layout(&self) -> Arc<Layout> {
+        self.0.layout()
+    }
+}

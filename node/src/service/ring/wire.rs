@@ -1,0 +1,211 @@
+//! The requests that nodes send each other for the ring.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_ring_core::plan::Report;
+use muster_ring_core::quorum::Consistency;
+use muster_ring_core::{Attempt, NodeNumber, Recall, Record, VersionVector};
+use serde::{Deserialize, Serialize};
+
+use crate::peers::frame::if_present;
+use crate::peers::rpc::{Request, RpcClient};
+
+/// The kind of the connections.
+pub(crate) const RING_STREAM: u8 = 19;
+
+/// Sends [`RingCall`]s to other nodes.
+pub(super) type RingCalls = RpcClient<RingCall>;
+
+/// A request to another node. `epoch` is the version of the layout in which the slot's present step began.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum RingCall {
+    /// Asks for a sign of life.
+    Ping,
+    /// Asks an owner for its copy of a key. With `attempt`, the owner also says whether it recalls that write.
+    /// With `votes`, it is also asked to vote for the attempt.
+    Read {
+        epoch: u64,
+        key: Bytes,
+        attempt: Option<Attempt>,
+        votes: bool,
+        /// The digest of the caller's copy. An owner whose copy has the same digest answers [`RingAnswer::Same`].
+        #[serde(deserialize_with = "if_present")]
+        digest: Option<u64>,
+    },
+    /// Asks an owner to merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
+    ///
+    /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
+    /// write is new there. Otherwise it answers as it does to [`Self::Read`].
+    Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
+    /// Asks an owner for the records of a slot, after a key. It sends none if all of them together have this digest.
+    Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
+    /// Asks whether the records that both nodes own are the same. `digest` covers those of the caller.
+    Compare { version: u64, node: NodeNumber, digest: u64 },
+    /// Asks for the keys in a range, and for the digests of their records, unless they have this digest together.
+    Versions { range: usize, digest: u64 },
+    /// Asks an owner of these slots, of `slot_count` altogether, for the next keys with a value.
+    Keys { version: u64, slot_count: usize, slots: Vec<usize>, prefix: Bytes, after: Option<Bytes>, limit: usize },
+    /// Asks how far a node has come with its moves. `settled`: also with its comparisons.
+    Report { settled: bool },
+    /// A client's request, for an owner to carry out.
+    Forward(RingRequest, Try),
+    /// Asks for the figures of the node's repair, which `muster ring` shows.
+    Figures,
+}
+
+/// A client's request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RingRequest {
+    /// The key.
+    pub(crate) key: Bytes,
+    /// `None`: a read.
+    pub(crate) change: Option<Change>,
+    /// How many owners have to answer.
+    pub(crate) consistency: Consistency,
+    /// How long the client waits.
+    pub(crate) timeout: Duration,
+}
+
+/// The node that received a client's request sends this along each time it asks an owner.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Try {
+    /// The [`Attempt::number`].
+    pub(super) attempt: u32,
+    /// The latest version of the layout that the node has heard of.
+    pub(super) version: u64,
+}
+
+/// A change of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Change {
+    /// Chosen at random, and the same when the change is sent again.
+    pub(crate) id: u64,
+    /// How long ago it was first sent; `None`: it is new.
+    pub(crate) sent_before: Option<Duration>,
+    /// The versions that the client has read and now replaces; `None`: all.
+    pub(crate) seen: Option<VersionVector>,
+    /// `None` deletes the key.
+    pub(crate) value: Option<Bytes>,
+    /// The `Content-Type` for reads.
+    pub(crate) content_type: Option<String>,
+}
+
+/// The answer to a [`RingCall`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RingAnswer {
+    Pong,
+    Copy(Record, Recall),
+    Stored,
+    /// The slot has moved on. Nothing was done.
+    Later,
+    /// The node could not do it, and has done nothing.
+    Failed(String),
+    /// The disk failed while it stored the copy.
+    MaybeStored,
+    Page {
+        records: Vec<(Bytes, Record)>,
+        more: bool,
+    },
+    /// The digest of each range that both nodes own; `None`: all are the same.
+    Digests(Option<Vec<u64>>),
+    /// `None`: all are the same.
+    Versions(Option<Vec<(Bytes, u64)>>),
+    /// `moved`: slots that the node does not serve any more. Some of their keys may be missing.
+    Keys {
+        keys: Vec<Bytes>,
+        more: bool,
+        moved: Vec<usize>,
+    },
+    Report(Report),
+    Done(Result<Found, RingError>),
+    Figures {
+        keys: Option<u64>,
+        repaired: u64,
+        hints: u64,
+        compared_ms: Option<u64>,
+    },
+    /// The owner has the same copy as the caller.
+    Same,
+}
+
+/// A key after a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Found {
+    /// Its versions.
+    pub(crate) record: Record,
+    /// How many owners certainly have them.
+    pub(crate) copies: usize,
+    /// How many there are.
+    pub(crate) owners: usize,
+}
+
+/// Why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum RingError {
+    /// Too few owners have answered.
+    #[error("{0}")]
+    TooFew(String),
+    /// The same for a write that some owners may have.
+    #[error("{0}; the write may take effect later")]
+    Unknown(String),
+    /// The key has too many concurrent values.
+    #[error(
+        "the key has {} concurrent values or {} MiB of them; read them, and write with their context: {context}",
+        muster_ring_core::record::MAX_SIBLINGS,
+        muster_ring_core::record::MAX_SIBLING_BYTES >> 20
+    )]
+    TooManySiblings { context: String },
+    /// The ring is not laid out yet, or this node does not know the layout.
+    #[error("{0}")]
+    NotReady(String),
+    /// The node does not own the key.
+    #[error("this node does not own the key")]
+    NotOwner,
+    /// The key's slot has moved on, as this version of the layout shows.
+    #[error("the key is moving to other owners")]
+    Moved(u64),
+    /// The disk failed.
+    #[error("{0}")]
+    Storage(String),
+}
+
+impl Request for RingCall {
+    type Response = RingAnswer;
+
+    fn ping() -> Self {
+        Self::Ping
+    }
+
+    fn is_repeatable(&self) -> bool {
+        match self {
+            // Merging a record twice changes nothing.
+            Self::Store { offered, .. } => offered.is_none(),
+            Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(..) => false,
+            Self::Ping | Self::Read { .. } | Self::Keys { .. } | Self::Report { .. } | Self::Figures => true,
+        }
+    }
+
+    fn size_hint(&self) -> usize {
+        match self {
+            Self::Store { record, .. } => record.size(),
+            Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }, _) => value.len(),
+            _ => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_work_with_nodes_of_3_3_1() {
+        let old = [1, 7, 1, b'k', 0, 0];
+        assert!(matches!(postcard::from_bytes(&old), Ok(RingCall::Read { epoch: 7, digest: None, .. })));
+        let read = RingCall::Read { epoch: 7, key: "k".into(), attempt: None, votes: false, digest: Some(9) };
+        let sent = postcard::to_stdvec(&read).unwrap();
+        assert!(sent.starts_with(&old), "an older node ignores the rest");
+        assert!(matches!(postcard::from_bytes(&sent), Ok(RingCall::Read { digest: Some(9), .. })));
+    }
+}

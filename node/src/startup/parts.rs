@@ -1,0 +1,318 @@
+//! A node without its client port and its signals, so that a simulation can run it as well.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::path::Path;
+use std::sync::Arc;
+
+use muster_api::registry::Registration;
+use muster_cluster::runtime::{Cluster, StampFile, StampStore};
+use muster_cluster::world::net::{TcpListener, UdpSocket};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use uuid::Uuid;
+
+use crate::flags::Flags;
+use crate::members::context::Context;
+use crate::members::discovery::Discovery;
+use crate::members::gossip::{Gossip, STAMP_FILE};
+use crate::members::identity::Identity;
+use crate::model::settings;
+use crate::peers::Peers;
+use crate::raft::{
+    Compaction, Eligibility, Replication, {self},
+};
+use crate::service::admin::Admin;
+use crate::service::kv::Keyspace;
+#[cfg(simulated)]
+pub use crate::service::ring::BrokenRule;
+#[cfg(simulated)]
+pub use crate::service::ring::SimulatedRing;
+use crate::service::ring::{Ring, RunningRing};
+use crate::startup::StartError;
+use crate::startup::joining::Joining;
+use crate::storage::{Storage, StorageOptions};
+
+/// How a run ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    /// It was asked to stop.
+    Stopped,
+    /// This node has left its cluster for good.
+    Left,
+    /// The disk is an old copy, and the cluster continues without it.
+    RolledBack,
+    /// The state engine found no space, and there is space again. The data dir has to be opened again.
+    Reopen,
+}
+
+/// An open data dir.
+#[derive(Debug)]
+pub struct Data {
+    /// The identity of this node.
+    pub identity: Identity,
+    /// Its log and its state.
+    pub storage: Arc<Storage>,
+}
+
+impl Data {
+    /// Opens a data dir, or creates it.
+    ///
+    /// # Errors
+    /// When it cannot be used or belongs to another cluster, or when the node could never find a cluster.
+    pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
+        let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
+        storage.purge_if_full();
+        let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
+        if storage.cluster_id().is_none()
+            && !identity.joins()
+            && let Some(expected) = flags.bootstrap_expect.filter(|expected| expected.get() > 1)
+            && flags.registry_address.is_empty()
+            && flags.join.is_empty()
+        {
+            return Err(StartError::Flag(format!(
+                "--bootstrap-expect {expected} needs --registry-address or --join, or this node finds no other; leave \
+                 it out to found a cluster of one node"
+            )));
+        }
+        if let Some(name) = identity.cluster()
+            && name != flags.cluster
+            && storage.cluster_id().is_some()
+        {
+            return Err(StartError::Flag(format!(
+                "the data in {} is of the cluster named `{name}`, not `{}`; nothing was changed: start with --cluster \
+                 {name}, or with another --data-dir",
+                flags.data_dir.display(),
+                flags.cluster
+            )));
+        }
+        identity.keep_cluster(&flags.cluster)?;
+        Ok(Self { identity, storage })
+    }
+
+    /// The registration of this node.
+    pub(crate) fn registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
+        Registration {
+            name: flags.name.clone(),
+            cluster: flags.cluster.clone(),
+            http: flags.advertised_http(http_at.port()).unwrap_or_else(|| http_at.to_string()),
+            peer: peer_at.to_string(),
+            cluster_id: self.storage.cluster_id(),
+            advertise: flags.advertise.clone(),
+            bootstrap_expect: flags.bootstrap_expect.map_or(1, NonZeroU32::get),
+            replaces: settings::all_replaced(&self.storage.state().configuration().borrow()),
+        }
+    }
+}
+
+/// The running parts.
+#[derive(Debug)]
+pub struct Parts {
+    /// This node.
+    pub id: Uuid,
+    /// Writes and reads.
+    pub keyspace: Arc<Keyspace>,
+    /// The ring keyspace.
+    pub(crate) ring: RunningRing,
+    /// The engine.
+    pub replication: Arc<Replication>,
+    /// The service behind `/cluster`.
+    pub(crate) admin: Arc<Admin>,
+    /// Gossip.
+    pub gossip: Cluster,
+    joining: Joining,
+}
+
+impl Parts {
+    /// Starts gossip, then replication. The node founds or joins a cluster in [`Self::run`].
+    ///
+    /// # Errors
+    /// When the disk or the flags cannot be used.
+    pub async fn start(
+        flags: &Flags,
+        data: Data,
+        sockets: (UdpSocket, TcpListener),
+        http_at: SocketAddr,
+        discovery: Option<Discovery>,
+    ) -> Result<Self, StartError> {
+        let Data { identity, storage } = data;
+        let options = raft::Options {
+            id: identity.id(),
+            name: flags.name.clone(),
+            priority: flags.priority,
+            heartbeat: flags.heartbeat.0,
+            election_timeout: flags.election_timeout.0,
+            compaction: Compaction { every: flags.snapshot_every.0, keep: flags.log_keep.0 },
+            data_dir: flags.data_dir.clone(),
+            // Read now, because gossip writes a new one.
+            stamp: last_stamp(&flags.data_dir)?,
+        };
+        let context = Context { flags: Arc::new(flags.clone()), identity: Arc::new(Mutex::new(identity)), discovery };
+        let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
+        let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id());
+        let members = gossip.members.clone();
+        let replication =
+            Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;
+        let keyspace = Arc::new(Keyspace::new(&replication, &storage));
+        let ring = Ring::start(
+            replication.view.clone(),
+            keyspace.clone(),
+            storage.clone(),
+            replication.peers.clone(),
+            flags,
+            gossip.members.clone(),
+        );
+        let (waits_for, waiting) = watch::channel(None);
+        let admin = Admin {
+            name: flags.name.clone(),
+            keyspace: keyspace.clone(),
+            view: replication.view.clone(),
+            replication: replication.clone(),
+            storage: storage.clone(),
+            roster: gossip.members.clone(),
+            gossip: gossip.cluster.clone(),
+            registries: context.discovery.as_ref().map(Discovery::picture),
+            waits_for: waiting,
+            backups: Arc::new(Semaphore::new(2)),
+        };
+        let joining = Joining {
+            context,
+            gossip,
+            storage,
+            replication: replication.clone(),
+            keyspace: keyspace.clone(),
+            ring: ring.ring.clone(),
+            waits_for,
+        };
+        joining.accept(incoming);
+        let (id, gossip) = (joining.gossip.cluster.id(), joining.gossip.cluster.clone());
+        Ok(Self { id, keyspace, ring, replication, admin: Arc::new(admin), gossip, joining })
+    }
+
+    /// The ring keyspace without HTTP.
+    #[cfg(simulated)]
+    pub fn simulated_ring(&self) -> SimulatedRing {
+        SimulatedRing(self.ring.ring.clone())
+    }
+
+    /// Founds or joins a cluster, and returns when the node has to stop. May be called once.
+    ///
+    /// # Errors
+    /// When the node cannot continue.
+    pub async fn run(&self) -> Result<End, StartError> {
+        // `wait_for` returns a lock. Kept while `left` is written, it would block all that read the eligibility.
+        let until =
+            async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
+        tokio::select! {
+            error = self.joining.run() => Err(error),
+            Ok(()) = until(|now| now.removed) => {
+                self.joining.context.with_identity(|identity| identity.set_left()).await?;
+                Ok(End::Left)
+            }
+            Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
+            dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
+            failure = self.ring.ring.failed() => match failure.is_full {
+                true => Ok(End::Reopen),
+                false => Err(StartError::Failed(failure.error.0.clone())),
+            },
+            why = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
+                true => Ok(End::Reopen),
+                false => Err(StartError::Failed(why)),
+            },
+        }
+    }
+}
+
+/// The last stamp of this node in gossip, or 0.
+fn last_stamp(dir: &Path) -> Result<u64, StartError> {
+    let path = dir.join(STAMP_FILE);
+    let stamp = StampFile::new(path.clone()).load().map_err(|cause| StartError::Stamp { path, cause })?;
+    Ok(stamp.to_bits())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::time::Duration;
+
+    use tempfile::TempDir;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::api::AppState;
+    use crate::api::http::server;
+    use crate::flags;
+    use crate::model::{Freshness, ReadError};
+    use crate::peers::port;
+
+    /// Far longer than any test takes, so that only a hang runs into it.
+    const DEADLINE: Duration = Duration::from_secs(20);
+    const RETRY: Duration = Duration::from_millis(5);
+
+    async fn alone(dir: &TempDir) -> Parts {
+        let dir = dir.path().to_str().unwrap();
+        let args = ["muster-node", "--data-dir", dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
+        let flags = flags::try_parse(args.map(Into::into)).unwrap();
+        let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+        let data = Data::open(&flags, &options).unwrap();
+        let sockets = port::bind(flags.peer).await.unwrap();
+        Parts::start(&flags, data, sockets, flags.http.address, None).await.unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_without_data_does_not_say_that_a_key_is_absent() {
+        let dir = TempDir::new().unwrap();
+        let parts = alone(&dir).await;
+        let get = || parts.keyspace.get(b"k", None, Freshness::default(), DEADLINE);
+        let has_caught_up = || parts.admin.health_checks()["replica"].ok;
+        assert!(matches!(get().await, Err(ReadError::NotReady(_))));
+        assert!(!has_caught_up());
+        parts.joining.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
+        parts.replication.bootstrap().await.unwrap();
+        let caught_up = async {
+            while !has_caught_up() {
+                sleep(RETRY).await;
+            }
+        };
+        timeout(DEADLINE, caught_up).await.expect("without being asked to");
+        assert_eq!(get().await.unwrap().data, None);
+        parts.replication.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stopped_http_server_has_released_the_node() {
+        let dir = TempDir::new().unwrap();
+        let parts = alone(&dir).await;
+        let users = Arc::strong_count(&parts.keyspace);
+        let app = AppState::new(
+            parts.keyspace.clone(),
+            parts.ring.ring.clone(),
+            parts.admin.clone(),
+            &flags::try_parse(["muster-node".into()]).unwrap(),
+        );
+        let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(Default::default(), app).unwrap();
+        assert!(Arc::strong_count(&parts.keyspace) > users);
+        http.stop().await;
+        assert_eq!(Arc::strong_count(&parts.keyspace), users);
+        parts.replication.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_stops_when_its_gossip_has_ended() {
+        let dir = TempDir::new().unwrap();
+        let parts = alone(&dir).await;
+        let end_gossip = async {
+            parts.gossip.stop().await;
+            pending().await
+        };
+        let ended = async {
+            tokio::select! {
+                ended = parts.run() => ended,
+                never = end_gossip => never,
+            }
+        };
+        let ended = timeout(DEADLINE, ended).await.expect("it would serve on, dead to all others");
+        assert!(matches!(ended, Err(StartError::GossipEnded)), "{ended:?}");
+        parts.replication.shutdown().await;
+    }
+}

@@ -1,0 +1,70 @@
+//! The fuzz targets for backups and for snapshot files of etcd; see `crate::fuzz`.
+
+use std::io::Cursor;
+
+use muster_etcd_wire::messages::KeyValue;
+use prost::Message;
+
+use super::bolt::{Bolt, fnv};
+use super::etcd;
+use crate::api::etcd::versioned;
+use crate::model::backup::Item;
+use crate::service::backup::{Head, MAGIC, VERSION, append, read, read_head};
+
+pub(crate) fn backup(mut bytes: &[u8]) {
+    if let Ok(Some(_)) = read_head(&mut bytes) {
+        while read::<Item>(&mut bytes).is_ok() {}
+    }
+}
+
+pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
+    let key = Item::Key("a".into(), Some(versioned(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })));
+    let file = |item: &Item| {
+        let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+        append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes).unwrap();
+        [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes).unwrap());
+        bytes
+    };
+    [Item::Users(Default::default()), key, Item::Key("deleted".into(), None)].iter().map(file).collect()
+}
+
+pub(crate) fn etcd_snapshot(bytes: &[u8]) {
+    keys_of(bytes);
+}
+
+fn keys_of(bytes: &[u8]) -> usize {
+    let mut keys = 0;
+    if let Ok(Some(mut file)) = Bolt::open(Cursor::new(bytes)) {
+        let _ = etcd::head(&mut file);
+        let _ = etcd::items(&mut file, &mut |_| {
+            keys += 1;
+            Ok(())
+        });
+    }
+    keys
+}
+
+pub(crate) fn etcd_snapshot_samples() -> Vec<Vec<u8>> {
+    [("", 0), ("1", 0), ("1", 3)].map(|(value, lease)| etcd_snapshot_with(value, lease)).into()
+}
+
+/// A file with pages of 128 bytes: two metas, the buckets, a branch, and a leaf with one key.
+fn etcd_snapshot_with(value: &'static str, lease: i64) -> Vec<u8> {
+    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
+    let leaf = |key: &[u8], value: &[u8]| {
+        [&words(&[0, 0, 2 | 1 << 16, 0, 0, 16, key.len() as u32, value.len() as u32]), key, value].concat()
+    };
+    let mut meta = words(&[0, 0, 4, 0, 0xED0C_DAED, 2, 128, 0, 2, 0, 0, 0, 0, 0, 5, 0, 1, 0]);
+    meta.extend(fnv(&meta[16..]).to_le_bytes());
+    let kv = KeyValue { key: "a".into(), value: value.into(), lease, ..KeyValue::default() }.encode_to_vec();
+    let pages = [
+        meta.clone(),
+        meta,
+        leaf(b"key", &words(&[3, 0, 0, 0])),
+        words(&[3, 0, 1 | 1 << 16, 0, 16, 0, 4, 0]),
+        leaf(&[1; 17], &kv),
+    ];
+    let file: Vec<u8> = pages.into_iter().flat_map(|page| page.into_iter().chain([0; 128]).take(128)).collect();
+    assert_eq!(keys_of(&file), 1);
+    file
+}

@@ -1,0 +1,111 @@
+//! Reads that may need the disk. They run on other threads, so that a slow disk holds up no read from memory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use muster_cluster::world;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use crate::model::{ReadError, Versioned};
+use crate::storage::state::State;
+
+/// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
+const THREADS: usize = 8;
+/// A read may take one second, even if its request has less time left.
+const SHORTEST: Duration = Duration::from_secs(1);
+
+/// The files of a keyspace.
+pub(crate) trait OnDisk: Send + Sync + 'static {
+    /// The result for one key.
+    type Found: std::fmt::Debug + Send;
+
+    /// Reads a key. Blocks.
+    fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError>;
+}
+
+impl OnDisk for State {
+    type Found = (Option<Versioned>, u64);
+
+    fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError> {
+        self.get(key)
+    }
+}
+
+/// A key, and the channel for its result.
+type Wanted<T> = (Vec<u8>, oneshot::Sender<Result<T, ReadError>>);
+
+/// The reads of one keyspace.
+#[derive(Debug)]
+pub(crate) struct DiskReads<S: OnDisk = State> {
+    state: Arc<S>,
+    scans: Arc<Semaphore>,
+    batches: Arc<Semaphore>,
+    /// The next batch of [`Self::get`].
+    keys: Mutex<Vec<Wanted<S::Found>>>,
+}
+
+impl<S: OnDisk> DiskReads<S> {
+    pub(crate) fn new(state: Arc<S>) -> Arc<Self> {
+        let threads = || Arc::new(Semaphore::new(THREADS));
+        Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
+    }
+
+    /// Runs a read on a thread.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let read = async {
+            let (state, permit) = (self.state.clone(), self.scans.clone().acquire_owned().await);
+            // The permit returns with the result, so it also bounds the results that wait in memory.
+            Some(world::spawn_blocking(move || (read(&state), permit)).await.ok()?.0)
+        };
+        in_time(deadline, read).await
+    }
+
+    /// Reads a key. Keys that are asked for together share a thread, because waking it costs more than a read.
+    pub(crate) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<S::Found, ReadError> {
+        let (answer, answered) = oneshot::channel();
+        let is_first = {
+            let mut keys = self.keys.lock();
+            keys.push((key.to_vec(), answer));
+            keys.len() == 1
+        };
+        if is_first {
+            // The runtime starts this task after the requests that are ready now.
+            tokio::spawn(self.clone().read_batch());
+        }
+        in_time(deadline, async { answered.await.ok() }).await
+    }
+
+    async fn read_batch(self: Arc<Self>) {
+        let mut keys = std::mem::take(&mut *self.keys.lock());
+        let permit = tokio::select! {
+            biased;
+            permit = self.batches.clone().acquire_owned() => permit,
+            // While the disk hangs, batches must not pile up.
+            _ = join_all(keys.iter_mut().map(|(_, answer)| answer.closed())) => return,
+        };
+        world::spawn_blocking(move || {
+            let wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
+            wanted.for_each(|(key, answer)| drop(answer.send(self.state.read_key(&key))));
+            drop(permit);
+        });
+    }
+}
+
+/// Waits for a read. It has no result if it has panicked.
+async fn in_time<T>(
+    deadline: Instant,
+    read: impl Future<Output = Option<Result<T, ReadError>>>,
+) -> Result<T, ReadError> {
+    match timeout_at(deadline.max(Instant::now() + SHORTEST), read).await {
+        Ok(Some(result)) => result,
+        Ok(None) => Err(ReadError::Storage("a read of the state has panicked".to_owned())),
+        Err(_) => Err(ReadError::NotReady("this node could not read its disk in time; use another one".to_owned())),
+    }
+}

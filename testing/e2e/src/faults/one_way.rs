@@ -1,0 +1,23 @@
+//! A node can send to its peers but not receive from them, or the reverse. Clients reach it. Evidence: dropped packets.
+
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::{Injecting, hold_walls_around};
+use crate::firewall::{
+    Kind, {self},
+};
+use crate::torture::World;
+
+pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
+    Box::pin(async move {
+        let victim = world.victim().await?;
+        let others = world.others(&[victim]);
+        let deaf = world.chance.random_bool(0.5);
+        let wall = if deaf { firewall::deafen } else { firewall::silence };
+        wall(&world.net, victim, &others, Kind::All)?;
+        let way = if deaf { "deaf" } else { "mute" };
+        hold_walls_around(world, &others, format!("{}, {way}", world.names(&[victim])), hold).await
+    })
+}

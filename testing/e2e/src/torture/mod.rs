@@ -1,0 +1,21 @@
+//! Tries to break Muster's promise: an acknowledged write is never lost.
+//!
+//! ```text
+//! Plan ──> World: machines on a switch, a node on each    Worker: clients, driven by a seeded Script ──> Recorder
+//!            └─ faults/, in a random order from the seed  watch: which nodes claim to lead ──────────────────┘
+//!                                                                                         Record ──> judges/
+//! ```
+
+pub(crate) mod ballast;
+pub mod client;
+mod door;
+mod grpc_door;
+mod replay;
+pub(crate) mod ring_client;
+mod run;
+mod standing;
+mod watch;
+pub mod world;
+
+pub use run::{Plan, Report, run};
+pub use world::World;

@@ -1,0 +1,418 @@
+//! A run: starts a cluster and clients, injects one fault after another, and lets the judges examine the record.
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use muster_client::Client;
+use muster_test_support::checkers::live::RESUMES_WITHIN;
+use muster_test_support::checkers::{
+    Violation, served, {self},
+};
+use muster_test_support::history::control::Control;
+use muster_test_support::history::coordination;
+use muster_test_support::history::operation::{Call, Freshness};
+use muster_test_support::history::record::{Injection, Record, Recorder};
+use muster_test_support::history::ring::{RingExecutor, RingOperation};
+use muster_test_support::history::script::{Executor, Script};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::task::JoinHandle;
+
+use super::client::{Way, Worker};
+use super::door::HttpDoor;
+use super::grpc_door::GrpcDoor;
+use super::replay::replay;
+use super::ring_client::{RingWorker, read_all};
+use super::standing::standings;
+use super::watch::watch;
+use super::world::World;
+use crate::clock::Clock;
+use crate::faults::{
+    Context, Fault, {self},
+};
+use crate::process::BY_ITSELF;
+
+/// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its own.
+const LIBRARIES: usize = 2;
+/// Number of clients that use transactions, leases, locks and watches.
+const COORDINATORS: usize = 3;
+/// 60 s until all nodes vote again after a fault. A lost disk must be refilled and its voter replaced before the next
+/// fault.
+const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+
+/// Options of a run.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// Seed for all random choices of the run, except those that the servers make.
+    pub seed: u64,
+    /// Duration of the faults. Each named fault is injected at least once, even if that takes longer.
+    pub length: Duration,
+    /// Number of nodes.
+    pub nodes: usize,
+    /// Names of the faults; if empty, all that are possible.
+    pub faults: Vec<String>,
+    /// Whether the nodes have simulated disks ([`Disk`](crate::disk::Disk)), which allows disk faults.
+    pub disks: bool,
+    /// Whether the traffic between the nodes is encrypted.
+    pub keys: bool,
+    /// Folder with the programs of an earlier release, if all nodes start with that release.
+    pub from: Option<PathBuf>,
+    /// A deliberate defect that the judges must find.
+    pub control: Option<Control>,
+}
+
+/// Result of a run.
+#[derive(Debug)]
+pub struct Report {
+    /// The record.
+    pub record: Record,
+    /// Violations found by the judges.
+    pub violations: Vec<Violation>,
+    /// Log of each process, by name.
+    pub logs: Vec<(String, String)>,
+}
+
+/// Runs the plan and reports each step through `tell`.
+///
+/// # Errors
+/// When the machine lacks a requirement, or a fault is unknown. A fault that took no effect ends the run; the report
+/// contains it as a violation.
+pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Report, String> {
+    if plan.control == Some(Control::Unsynced) && !plan.disks {
+        return Err("the control `unsynced` requires simulated disks (--disks)".to_owned());
+    }
+    let library = Clock::library();
+    // Every fourth seed runs without a registry, unless a named fault requires one.
+    let registry = !plan.seed.is_multiple_of(4) || faults::need_registry(&plan.faults);
+    let (disks, clocks, earlier) = (plan.disks, library.is_ok(), plan.from.is_some());
+    let context = Context { nodes: plan.nodes, registry, disks, clocks, earlier };
+    // Check the names before starting a cluster.
+    faults::chosen(&plan.faults, context).map_err(|why| with_reason(why, &library))?;
+    let mut world = World::new(plan, registry).await?;
+    if !registry {
+        tell("no registry: nodes get each other's addresses");
+    }
+    let clocks = library.and_then(|path| world.hooked().map(|()| path));
+    match &clocks {
+        Ok(path) => tell(&format!("every node has a simulated clock ({})", path.display())),
+        Err(why) => tell(&format!("{why}: no clock faults")),
+    }
+    let context = Context { clocks: clocks.is_ok(), ..context };
+    let catalogue = match plan.control {
+        Some(Control::Minority) => vec![faults::MINORITY],
+        _ => faults::chosen(&plan.faults, context).map_err(|why| with_reason(why, &clocks))?,
+    };
+    if plan.control == Some(Control::Unsynced) {
+        world.disks.iter().for_each(|disk| disk.trouble(|trouble| trouble.lies = true));
+    }
+    let clients = Clients::start(&world, plan).await;
+    let since = Instant::now();
+    let mut deck: Vec<Fault> = Vec::new();
+    let (mut gave_up, mut violations) = (None, Vec::new());
+    // Each fault gets its own random generator. How often a fault draws depends on timing, and must not influence the
+    // following faults. The clients use other seeds too.
+    let mut order = StdRng::seed_from_u64(plan.seed.rotate_left(32));
+    let (mut dealt, named) = (0, if plan.faults.is_empty() { 0 } else { catalogue.len() });
+    while (since.elapsed() < plan.length || dealt < named) && gave_up.is_none() {
+        if deck.is_empty() {
+            // Use every fault once before repeating any.
+            deck.clone_from(&catalogue);
+        }
+        let fault = deck.swap_remove(order.random_range(0..deck.len()));
+        dealt += 1;
+        world.chance = StdRng::seed_from_u64(order.random());
+        // The cluster never recovers from this control, so do not wait for it.
+        let patience = if plan.control == Some(Control::Minority) { Duration::ZERO } else { WHOLE_WITHIN };
+        let injected = surviving(one(&mut world, &fault, patience, tell)).await;
+        let injection = match injected.and_then(|injection| world.all_run().map(|()| injection)) {
+            Ok(injection) => injection,
+            Err(what) => {
+                // Remove an unfinished partition, so that it does not influence the final state of the nodes.
+                faults::open_walls(&world);
+                violations.push(Violation { judge: "faults", what });
+                break;
+            }
+        };
+        gave_up = injection.recovered.is_none().then(|| injection.fault.clone());
+        world.recorder.so_far().injections.push(injection);
+        if plan.control.is_some() {
+            // Check the record now, so that the report shows how long the judges needed.
+            let found = early(&world.recorder.so_far().clone());
+            if let Some(violation) = found {
+                tell(&format!("{} found: {violation}", clock(world.recorder.now())));
+                break;
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(order.random_range(200..1_500))).await;
+    }
+    let recorder = clients.stop(&mut violations).await;
+    if violations.is_empty()
+        && let Err(what) = world.all_run()
+    {
+        violations.push(Violation { judge: "processes", what });
+    }
+    // Wait for the leases even after a violation. Otherwise a key could expire while the nodes are compared.
+    if gave_up.is_none() && coordinates(plan) {
+        let finished = surviving(coordination::finish(&door(&world, None))).await;
+        violations.extend(finished.err().map(|what| Violation { judge: "leases", what }));
+    }
+    // With a control, the recorded requests differ from those that were sent, so they cannot be repeated.
+    if violations.is_empty() && gave_up.is_none() && plan.control.is_none() {
+        match surviving(replay(&mut world)).await {
+            Ok(sent) => tell(&format!("{} {sent} writes repeated", clock(world.recorder.now()))),
+            Err(what) => violations.push(Violation { judge: "once", what }),
+        }
+    }
+    // Two separate clusters never reach the same state.
+    if plan.control != Some(Control::Minority) {
+        match surviving(world.copies()).await {
+            Ok(copies) => recorder.so_far().copies = copies,
+            Err(what) => violations.push(Violation { judge: "replicas", what }),
+        }
+        match surviving(standings(&mut world)).await {
+            Ok(standings) => recorder.so_far().standings = standings,
+            Err(what) => violations.push(Violation { judge: "replicas", what }),
+        }
+        // Earlier releases do not know the ring.
+        if world.earlier.is_empty()
+            && let Err(what) = surviving(read_all(&mut world)).await
+        {
+            violations.push(Violation { judge: "equal", what });
+        }
+    }
+    let logs = world.logs();
+    violations.extend(logs.iter().flat_map(|(name, log)| accidents(name, log)));
+    let record = recorder.so_far().clone();
+    tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
+    served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
+    violations.extend(checkers::judge(&record));
+    if plan.from.is_some() {
+        // Nodes of 3.3 do not read their own writes.
+        violations.retain(|violation| violation.judge != "own writes");
+    }
+    Ok(Report { record, violations, logs })
+}
+
+/// Faults that leave a majority of each key's owners in touch with each other and with the other nodes.
+const BEARABLE: [&str; 14] = [
+    "kill",
+    "pause",
+    "restart",
+    "power-off",
+    "cut-off",
+    "alone",
+    "one-way",
+    "streams-cut",
+    "half-open",
+    "gossip-cut",
+    "doubled",
+    "wiped-disk",
+    "growth",
+    "transfer",
+];
+
+/// Whether a request to the ring should succeed in spite of this fault. Requests to its victim need not.
+fn is_bearable(fault: &Injection, done: &RingOperation) -> bool {
+    // The name may have an addition, as in "n2, deaf".
+    let is_victim = |node: usize| fault.on.split(", ").any(|name| name == format!("n{}", node + 1));
+    BEARABLE.contains(&fault.fault.as_str()) && !done.asked.is_some_and(is_victim)
+}
+
+/// Finds log lines that no process may write, not even during a fault.
+fn accidents(name: &str, log: &str) -> Vec<Violation> {
+    let accident = |line: &&str| line.contains("panicked at") || line.contains(BY_ITSELF);
+    let told = |line: &str| Violation { judge: "processes", what: format!("{name}: {}", line.trim()) };
+    log.lines().filter(accident).map(told).collect()
+}
+
+/// Runs `work` and converts a panic to an error with its first line. So a node that does not become ready is a
+/// violation like any other, with its history and logs.
+async fn surviving<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let mut work = pin!(work);
+    poll_fn(|context| {
+        let polled = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)));
+        polled.unwrap_or_else(|panic| Poll::Ready(Err(reason(&*panic))))
+    })
+    .await
+}
+
+/// The first line of a panic message.
+fn reason(panic: &(dyn Any + Send)) -> String {
+    let owned = panic.downcast_ref::<String>().map(String::as_str);
+    let text = owned.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message");
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Explains why a fault is impossible. Adds the reason why there are no simulated clocks, if so.
+fn with_reason(why: String, clocks: &Result<PathBuf, String>) -> String {
+    clocks.as_ref().map_or_else(|no_clocks| format!("{why}; {no_clocks}"), |_| why.clone())
+}
+
+/// Applies the judges that can examine an unfinished run: they tolerate that current writes are missing from the
+/// record.
+fn early(record: &Record) -> Option<Violation> {
+    let mut found = checkers::judge(record);
+    found.retain(|violation| matches!(violation.judge, "order" | "once"));
+    (!found.is_empty()).then(|| found.swap_remove(0))
+}
+
+async fn one(
+    world: &mut World,
+    fault: &Fault,
+    patience: Duration,
+    tell: &(dyn Fn(&str) + Send + Sync),
+) -> Result<Injection, String> {
+    let hold = Duration::from_millis(world.chance.random_range(500..4_000));
+    let began = world.recorder.now();
+    tell(&format!("{} {} for {:.1} s", clock(began), fault.name, hold.as_secs_f64()));
+    let injected = (fault.inject)(world, hold).await.map_err(|why| format!("{}: {why}", fault.name))?;
+    let ended = world.recorder.now();
+    let recovered = world.writes_everywhere(RESUMES_WITHIN).await.then(|| world.recorder.now());
+    let took = recovered.map_or("NEVER".to_owned(), |at| format!("{} ms", (at - ended) / 1_000));
+    tell(&format!(
+        "{} {} on {} over ({}); writes everywhere after {took}",
+        clock(ended),
+        fault.name,
+        injected.on,
+        injected.evidence
+    ));
+    let whole = world.whole(patience).await;
+    if let Err(why) = &whole {
+        tell(&format!(
+            "{} cluster not recovered {patience:?} after {}: {why}",
+            clock(world.recorder.now()),
+            fault.name
+        ));
+    }
+    let (fault, recovered) = (fault.name.to_owned(), recovered.filter(|_| whole.is_ok()));
+    Ok(Injection { fault, on: injected.on, began, ended, recovered, evidence: injected.evidence })
+}
+
+fn clock(at: u64) -> String {
+    format!("{:>8.3}", at as f64 / 1e6)
+}
+
+/// Whether clients use transactions, leases, locks and watches. Earlier releases have none, and the controls are for the
+/// other judges.
+fn coordinates(plan: &Plan) -> bool {
+    plan.from.is_none() && plan.control.is_none()
+}
+
+fn door(world: &World, library: Option<Client>) -> HttpDoor {
+    HttpDoor { http: world.http.clone(), addresses: world.addresses.clone(), recorder: world.recorder.clone(), library }
+}
+
+struct Clients {
+    stop: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<()>>,
+    recorder: Recorder,
+}
+
+impl Clients {
+    async fn start(world: &World, plan: &Plan) -> Self {
+        let (stop, recorder) = (Arc::new(AtomicBool::new(false)), world.recorder.clone());
+        let nodes = world.all();
+        let worker = |number, way| {
+            let (addresses, recorder) = (world.addresses.clone(), world.recorder.clone());
+            Worker { number, way, addresses, recorder, control: plan.control }
+        };
+        // The judge `once` counts revisions from this read on.
+        let all = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
+        let first = worker(nodes.len() + LIBRARIES, Way::Plain(world.http.clone(), 0));
+        first.perform(&all, 0).await;
+        // The first request creates the ring, which requires all nodes.
+        RingWorker::new(first).perform(0, "nothing", None).await;
+        let plain = nodes.iter().map(|&node| Way::Plain(world.http.clone(), node));
+        let library = |_| {
+            let client = Client::builder().endpoints(world.addresses.all()).build();
+            Way::Library(client.expect("a client"))
+        };
+        let ways: Vec<Way> = plain.chain((0..LIBRARIES).map(library)).collect();
+        let working = ways.into_iter().enumerate().flat_map(|(number, way)| {
+            let ring = RingWorker::new(worker(number, way.clone())).work(plan.seed, Arc::clone(&stop));
+            let log = worker(number, way).work(Script::new(plan.seed, number), Arc::clone(&stop));
+            [tokio::spawn(log), tokio::spawn(ring)]
+        });
+        let mut tasks: Vec<_> = working.collect();
+        tasks.extend((0..world.net.machines()).map(|node| {
+            let (http, addresses) = (world.http.clone(), world.addresses.clone());
+            tokio::spawn(watch(http, addresses, node, recorder.clone(), Arc::clone(&stop)))
+        }));
+        for client in (0..COORDINATORS).filter(|_| coordinates(plan)) {
+            let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
+            let (plain, library, seed, stop) =
+                (door(world, None), door(world, Some(library)), plan.seed, Arc::clone(&stop));
+            tasks.push(tokio::spawn(async move {
+                tokio::select! {
+                    () = coordination::work(&plain, seed, client, &stop) => {}
+                    () = coordination::watch_throughout(&library), if client == 0 => {}
+                }
+            }));
+        }
+        if coordinates(plan) {
+            let (grpc, seed, stop) = (GrpcDoor(door(world, None)), plan.seed, Arc::clone(&stop));
+            tasks.push(tokio::spawn(async move { coordination::work(&grpc, seed, COORDINATORS, &stop).await }));
+        }
+        Self { stop, tasks, recorder }
+    }
+
+    /// Stops the clients. A client that received an invalid answer has panicked before, which is a violation.
+    async fn stop(self, violations: &mut Vec<Violation>) -> Recorder {
+        self.stop.store(true, Ordering::Relaxed);
+        for task in self.tasks {
+            if let Err(ended) = task.await {
+                let what = ended.try_into_panic().map_or_else(|ended| ended.to_string(), |panic| reason(&*panic));
+                violations.push(Violation { judge: "clients", what });
+            }
+        }
+        self.recorder
+    }
+}
+
+impl Report {
+    /// Writes the history and the logs to a folder.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn save(&self, folder: &Path) -> std::io::Result<PathBuf> {
+        std::fs::create_dir_all(folder)?;
+        let history = folder.join("history.jsonl");
+        self.record.save(&history)?;
+        for (name, log) in &self.logs {
+            std::fs::write(folder.join(format!("{name}.log")), log)?;
+        }
+        Ok(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_panics_or_ends_by_itself_is_found() {
+        let log = "0.1s ready\n1.0s thread 'main' panicked at node/src/main.rs:1:2:\n  1.2s --- it had ended by itself (exit status: 101)";
+        let found: Vec<String> = accidents("n1", log).iter().map(ToString::to_string).collect();
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert_eq!(found[1], "processes: n1: 1.2s --- it had ended by itself (exit status: 101)");
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_reported_by_its_first_line() {
+        let panics = async {
+            tokio::task::yield_now().await;
+            let node = "n1";
+            panic!("{node} ended instead of getting ready:\nits log");
+        };
+        let ended: Result<(), String> = surviving(panics).await;
+        assert_eq!(ended, Err("n1 ended instead of getting ready:".to_owned()));
+        assert_eq!(surviving(async { Ok(1) }).await, Ok(1));
+    }
+}

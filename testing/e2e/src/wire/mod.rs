@@ -1,0 +1,186 @@
+//! A faulty cable that delays frames, reorders them or flips bits.
+//!
+//! ```text
+//! machine ── eth0 ═══ near │ this process forwards frames │ far ═══ plug ── bridge
+//! ```
+//!
+//! This replaces `netem`, which many kernels lack. A machine's cable is split at the switch. A thread of this process
+//! forwards each frame from one end to the other through raw sockets, with a [`Passage`] for each direction. Dropping
+//! the wire restores the cable. If the process dies, the ends remain in a namespace that must be removed anyway.
+
+mod frame;
+mod passage;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::{
+    JoinHandle, {self},
+};
+use std::time::{Duration, Instant};
+
+pub use frame::{Parts, flip};
+use nix::errno::Errno;
+use nix::ifaddrs::getifaddrs;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::{
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, recvfrom, send, socket,
+};
+pub use passage::{Counts, Flip, Flips, Passage, Trouble};
+
+use crate::netns::{Joint, Net};
+
+/// 64 KiB and a header: longer than any frame.
+const LONGEST: usize = 66_000;
+/// Interval at which the thread checks whether it must stop.
+const ROUND: Duration = Duration::from_millis(20);
+/// Marks a frame that this end sent, not received (`PACKET_OUTGOING`).
+const OUTGOING: u8 = 4;
+
+/// A faulty cable of a machine.
+#[derive(Debug)]
+pub struct Wire {
+    stop: Arc<AtomicBool>,
+    carrier: Option<JoinHandle<Forwarded>>,
+    // Dropped after the thread has ended.
+    _joint: Joint,
+}
+
+/// Counters of the forwarded frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Forwarded {
+    /// Frames from the machine.
+    pub out: Counts,
+    /// Frames to the machine.
+    pub into: Counts,
+    /// Frames that the kernel refused to send; normally none.
+    pub refused: u64,
+}
+
+impl Forwarded {
+    /// Frames in both directions.
+    pub fn all(&self) -> Counts {
+        self.out + self.into
+    }
+}
+
+impl Wire {
+    /// Makes both directions of a machine's cable faulty.
+    ///
+    /// # Errors
+    /// When the cable cannot be split, or the raw sockets cannot be opened.
+    pub fn lay(net: &Net, machine: usize, trouble: &Trouble, seed: u64) -> Result<Self, String> {
+        let joint = net.cut_in_two(machine)?;
+        let path = format!("/run/netns/{}", joint.namespace());
+        let namespace = File::open(&path).map_err(|error| format!("{path}: {error}"))?;
+        let ends = [joint.near(), joint.far()];
+        // Each direction has its own random sequence.
+        let passages = [seed, !seed].map(|seed| Passage::new(trouble.clone(), seed));
+        let stop = Arc::new(AtomicBool::new(false));
+        let (tell, told) = mpsc::channel();
+        let stopped = Arc::clone(&stop);
+        let carrier = thread::spawn(move || {
+            // Network namespaces are set per thread.
+            let ends = setns(namespace, CloneFlags::CLONE_NEWNET)
+                .map_err(io::Error::from)
+                .and_then(|()| Ok([End::open(&ends[0])?, End::open(&ends[1])?]));
+            match ends {
+                Ok(ends) => {
+                    let _ = tell.send(Ok(()));
+                    carry(&ends, passages, &stopped)
+                }
+                Err(error) => {
+                    let _ = tell.send(Err(format!("raw sockets: {error}")));
+                    Forwarded::default()
+                }
+            }
+        });
+        let wire = Self { stop, carrier: Some(carrier), _joint: joint };
+        told.recv().map_err(|error| error.to_string())??;
+        Ok(wire)
+    }
+
+    /// Restores the cable. Delayed frames are lost, as when a real cable is unplugged.
+    ///
+    /// # Errors
+    /// When the thread has panicked.
+    pub fn mend(mut self) -> Result<Forwarded, String> {
+        self.end().ok_or_else(|| "the forwarding thread has panicked".to_owned())
+    }
+
+    fn end(&mut self) -> Option<Forwarded> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.carrier.take()?.join().ok()
+    }
+}
+
+impl Drop for Wire {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// One end of the cable.
+#[derive(Debug)]
+struct End {
+    socket: OwnedFd,
+    index: usize,
+}
+
+impl End {
+    fn open(name: &str) -> io::Result<Self> {
+        let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+        let socket = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
+        let of = |interface: nix::ifaddrs::InterfaceAddress| interface.address?.as_link_addr().copied();
+        let at = getifaddrs()?.filter(|interface| interface.interface_name == name).find_map(of);
+        let at = at.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("there is no {name}")))?;
+        bind(socket.as_raw_fd(), &at)?;
+        Ok(Self { socket, index: at.ifindex() })
+    }
+
+    /// The next received frame.
+    fn next(&self, buffer: &mut [u8]) -> Option<Vec<u8>> {
+        loop {
+            match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), buffer) {
+                // Skip frames in the other direction, and frames of other interfaces, received before the socket was
+                // bound to this one.
+                Ok((_, Some(at))) if at.ifindex() != self.index || at.pkttype() == OUTGOING => {}
+                Ok((length, _)) => return Some(buffer[..length].to_vec()),
+                Err(Errno::EINTR) => {}
+                // No frame is available, or the interface is temporarily down. Reading has cleared that error.
+                Err(_) => return None,
+            }
+        }
+    }
+
+    fn send(&self, frame: &[u8]) -> bool {
+        send(self.socket.as_raw_fd(), frame, MsgFlags::MSG_DONTWAIT) == Ok(frame.len())
+    }
+}
+
+/// Forwards frames until it is told to stop.
+fn carry(ends: &[End; 2], mut passages: [Passage; 2], stop: &AtomicBool) -> Forwarded {
+    let mut buffer = vec![0; LONGEST];
+    let (since, mut refused) = (Instant::now(), 0);
+    while !stop.load(Ordering::Relaxed) {
+        for ((from, to), passage) in [(0, 1), (1, 0)].into_iter().zip(&mut passages) {
+            while let Some(frame) = ends[from].next(&mut buffer) {
+                passage.enter(since.elapsed(), frame);
+            }
+            while let Some(frame) = passage.leave(since.elapsed()) {
+                refused += u64::from(!ends[to].send(&frame));
+            }
+        }
+        let due = passages.iter().filter_map(Passage::next_due).min();
+        let wait = due.map_or(ROUND, |due| due.saturating_sub(since.elapsed()).min(ROUND));
+        let mut sockets = [&ends[0], &ends[1]].map(|end| PollFd::new(end.socket.as_fd(), PollFlags::POLLIN));
+        // Round up, to avoid polling repeatedly within the last millisecond.
+        let wait = PollTimeout::try_from(wait + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX);
+        let _ = poll(&mut sockets, wait);
+    }
+    let [out, into] = passages.map(|passage| passage.counts());
+    Forwarded { out, into, refused }
+}

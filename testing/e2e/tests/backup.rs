@@ -1,0 +1,314 @@
+//! Backup and restore, and both ways to move from etcd.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::fs;
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_api::lease::LeaseInfo;
+use muster_e2e::cli::{muster, muster_reading, run};
+use muster_e2e::cluster::SOON;
+use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, program, put, range, revision};
+use muster_e2e::{Cluster, Plan, Process, binaries, eventually};
+use muster_etcd_wire::messages::*;
+use muster_etcd_wire::{Client, Method};
+
+use crate::etcd::{next, watch};
+
+async fn everything(client: &Client, revision: i64) -> Vec<KeyValue> {
+    range(client, RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() }).await.kvs
+}
+
+async fn log_in(url: &str, name: &str) -> Client {
+    let (mut client, login) =
+        (connect(url).await.unwrap(), AuthenticateRequest { name: name.to_owned(), password: "secret".to_owned() });
+    let token = eventually("a login", SOON, async || {
+        client.call::<AuthenticateResponse>(Method::Authenticate, &login).await.ok()
+    })
+    .await
+    .token;
+    client.metadata.insert("token", token.parse().unwrap());
+    client
+}
+
+/// Writes keys of several sizes, with versions, a deleted key, and the leases 7 and 8.
+async fn fill(client: &Client) {
+    for (id, ttl) in [(7, 600), (8, 3_600)] {
+        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
+    }
+    for number in 0..300 {
+        put(client, format!("k/{:03}", number % 200), vec![number as u8; number * 10], [0, 0, 7][number % 3]).await;
+    }
+    put(client, Bytes::from_static(b"\xff\0"), vec![1; 1 << 20], 0).await;
+    // The older key holds this lock, although it is the second by name.
+    put(client, "lock/8", "", 8).await;
+    put(client, "lock/7", "", 7).await;
+    client
+        .call::<DeleteRangeResponse>(
+            Method::DeleteRange,
+            &DeleteRangeRequest { key: "k/005".into(), ..Default::default() },
+        )
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
+    let mut cluster = Cluster::start(1).await;
+    let (url, dir) = (cluster.endpoint(0), cluster.folder("backups"));
+    fs::create_dir_all(&dir).unwrap();
+    fill(&connect(&url).await.unwrap()).await;
+    cluster.client().set_config("history_keep", "3h").await.unwrap();
+    muster_reading(&["-e", &url, "user", "add", "root"], b"secret\n").await.exits(0);
+    let client = log_in(&url, "root").await;
+
+    // The backup is one revision, although writes go on.
+    let writer = client.clone();
+    let writes = tokio::spawn(async move {
+        for number in 0.. {
+            put(&writer, format!("k/{:03}", number % 200), "later", 0).await;
+        }
+    });
+    let (backup, mut made) =
+        (["-e", &url, "-u", "root:secret", "backup", dir.to_str().unwrap(), "--keep", "2", "-o", "json"], Vec::new());
+    for _ in 0..3 {
+        made.push(muster(&backup).await.exits(0).json());
+    }
+    writes.abort();
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+    let (file, at) = (made[1]["file"].as_str().unwrap(), made[1]["revision"].as_i64().unwrap());
+    let (expected, mut seen) = (everything(&client, at).await, put(&client, "lost", "", 0).await);
+    cluster.nodes[0].kill();
+
+    let data = cluster.nodes[0].dir().display().to_string();
+    assert!(muster(&["restore", file, "--data-dir", &data]).await.exits(1).err.contains("it is not empty"));
+    let (mut bytes, damaged) = (fs::read(file).unwrap(), dir.join("damaged").display().to_string());
+    bytes[100_000] ^= 1;
+    for content in [&bytes[..], &bytes[..5_000]] {
+        fs::write(&damaged, content).unwrap();
+        assert!(
+            muster(&["restore", &damaged, "--data-dir", &format!("{data}-new")])
+                .await
+                .exits(1)
+                .err
+                .contains("checksum is wrong")
+        );
+    }
+    // A node does not start on half a restore, and the next restore begins anew.
+    fs::write(format!("{data}/restoring"), "").unwrap();
+    assert!(run("muster-node", &["--data-dir", &data], b"").await.exits(1).err.contains("a restore was interrupted"));
+
+    for _ in 0..2 {
+        muster(&["restore", file, "--data-dir", &data]).await.exits(0);
+        cluster.nodes[0].start().await;
+        let new = cluster.add(&[]);
+        cluster.nodes[new].start().await;
+        let client = log_in(&cluster.endpoint(new), "root").await;
+        assert!(everything(&client, 0).await == expected);
+        let (mut resumed, _) =
+            watch(&client, WatchCreateRequest { key: "k".into(), start_revision: seen + 1, ..Default::default() })
+                .await;
+        assert!(next::<WatchResponse>(&mut resumed).await.compact_revision > seen, "a watch notices the restore");
+        let as_root =
+            |path: &str| cluster.http.get(cluster.nodes[0].url(path)).header("Authorization", "Basic cm9vdDpzZWNyZXQ=");
+        assert!(as_root("/cluster/config").ok().await.text().contains("3h"));
+        assert!(as_root("/leases/8").ok().await.json::<LeaseInfo>().remaining_ms > 3_500_000);
+        seen = revision(&client.call::<Done>(Method::LeaseRevoke, &Lease { id: 7 }).await.unwrap().header);
+        assert_eq!(everything(&client, 0).await.len(), expected.iter().filter(|kv| kv.lease != 7).count());
+        cluster.nodes[new].kill();
+        cluster.nodes[0].kill();
+        fs::write(format!("{data}/restoring"), "").unwrap();
+        // The registry has the record of the first restore, which the backup does not know.
+        cluster.registry.process.kill();
+        cluster.registry.wipe();
+        cluster.registry.start().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_of_etcd_is_restored_with_its_users() {
+    let (etcd, mut cluster) = (Etcd::single().await, Plan::new(1).without_registry().lay());
+    let (url, file) = (etcd.endpoint(), cluster.folder("etcd.db").display().to_string());
+    let source = connect(&url).await.unwrap();
+    fill(&source).await;
+    let expected = everything(&source, 0).await;
+    let commands = "compaction 100,user add root:secret,user grant-role root root,user add ann:secret,role add r,\
+                    role grant-permission r --prefix read k/,user grant-role ann r,auth enable";
+    for command in commands.split(',').chain([&*format!("--user root:secret snapshot save {file}")]) {
+        etcdctl(&url, &command.split(' ').collect::<Vec<_>>()).await.exits(0);
+    }
+    let data = cluster.nodes[0].dir().display().to_string();
+    muster(&["restore", &file, "--data-dir", &data]).await.exits(0);
+    cluster.nodes[0].start().await;
+    let url = cluster.endpoint(0);
+    assert!(everything(&log_in(&url, "root").await, 0).await == expected);
+    assert_eq!(range(&log_in(&url, "ann").await, prefix("k/")).await.count, 199);
+    muster(&["-e", &url, "-u", "ann:secret", "get", "lock/7"]).await.exits(1);
+    assert!(
+        etcdctl(&url, &["--user", "root:secret", "lease", "timetolive", "8", "--keys"]).await.out.contains("[lock/8]")
+    );
+
+    // A file that etcdctl saves from Muster can be restored too.
+    etcdctl(&url, &["--user", "root:secret", "snapshot", "save", &file]).await.exits(0);
+    muster(&["restore", &file, "--data-dir", &format!("{data}-again")]).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
+    // With this interval, the writes are only in the log when etcd dies.
+    let mut etcd = Etcd::start(program("etcd"), 1, &["--backend-batch-interval=1h"]).await.unwrap();
+    let source = connect(etcd.endpoint()).await.unwrap();
+    put(&source, "last", "write", 0).await;
+    let expected = everything(&source, 0).await;
+    etcd.members[0].kill();
+
+    let mut cluster = Plan::new(1).without_registry().lay();
+    let old = etcd.data_dir().display().to_string();
+    let new = cluster.nodes[0].dir().display().to_string();
+    for args in [
+        &["--data-dir", &old, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"][..],
+        &["--data-dir", &format!("{old}/member"), "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"],
+        &["restore", &old, "--data-dir", &new],
+        &["restore", &format!("{old}/member/snap/db"), "--data-dir", &new],
+    ] {
+        let said = run("muster-node", args, b"").await.exits(1).err;
+        assert!(said.contains("Start etcd") && said.contains("`muster restore FILE"), "{said}");
+    }
+    assert_eq!(fs::read_dir(&old).unwrap().count(), 1, "the node has written nothing");
+
+    etcd.members[0].spawn();
+    etcd.targets().await;
+    let file = cluster.folder("etcd.db").display().to_string();
+    etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
+    muster(&["restore", &file, "--data-dir", &new]).await.exits(0);
+    // An earlier release may have put its data beside etcd's. Such a node still starts.
+    fs::create_dir(format!("{new}/member")).unwrap();
+    cluster.nodes[0].start().await;
+    assert!(cluster.nodes[0].process.has_logged("also holds data of etcd"));
+    assert_eq!(everything(&connect(cluster.endpoint(0)).await.unwrap(), 0).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_follows_etcd_and_loses_no_write() {
+    let (mut etcd, mut cluster) = tokio::join!(Etcd::single(), Cluster::start(3));
+    let (from, url) = (etcd.endpoint(), cluster.endpoint(0));
+    let (source, target) = (connect(&from).await.unwrap(), connect(&url).await.unwrap());
+    fill(&source).await;
+    put(&target, "old", "", 0).await;
+    assert!(muster(&["-e", &url, "import", "--from-etcd", &from]).await.exits(1).err.contains("--replace"));
+    assert!(
+        muster(&["-e", &url, "import", "--from-etcd", &cluster.endpoint(1), "--replace"])
+            .await
+            .exits(2)
+            .err
+            .contains("itself")
+    );
+
+    let args = ["-e", &cluster.endpoints().join(","), "import", "--from-etcd", &from, "--follow", "--replace"]
+        .map(str::to_owned);
+    let mut import = Process::new("import", binaries::program("muster"), args);
+    import.spawn();
+    eventually("the import follows", SOON, async || import.has_logged("following").then_some(())).await;
+    for round in 0..3 {
+        let source = connect(&from).await.unwrap();
+        let lease =
+            source.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: 0, ttl: 600 }).await.unwrap().id;
+        for number in 0..100 {
+            put(&source, format!("new/{round}/{}", number % 30), number.to_string(), lease * (number % 2)).await;
+        }
+        let (key, range_end) = (format!("k/{round}").into(), format!("k/{round}9").into());
+        source
+            .call::<DeleteRangeResponse>(Method::DeleteRange, &DeleteRangeRequest { key, range_end, prev_kv: false })
+            .await
+            .unwrap();
+        // First Muster's node fails, then etcd.
+        if round == 0 {
+            cluster.nodes[0].kill();
+        } else if round == 1 {
+            etcd.members[0].terminate(SOON).await;
+            etcd.members[0].spawn();
+            etcd.targets().await;
+        }
+    }
+    assert!(import.terminate(SOON + Duration::from_secs(30)).await.success(), "{}", import.whole_log());
+
+    let (source, target) = (connect(&from).await.unwrap(), connect(cluster.endpoint(1)).await.unwrap());
+    let content = |kvs: Vec<KeyValue>| kvs.into_iter().map(|kv| (kv.key, kv.value, kv.lease)).collect::<Vec<_>>();
+    assert!(content(everything(&target, 0).await) == content(everything(&source, 0).await));
+    let holder: LeaderResponse = target.call(Method::Leader, &LeaderRequest { name: "lock".into() }).await.unwrap();
+    let holder = holder.kv.unwrap();
+    assert!(holder.key == "lock/8" && holder.create_revision > put(&source, "last", "", 0).await, "{holder:?}");
+}
+
+/// The leases of a store with their TTLs, and then its keys with their leases: one line for each create revision.
+async fn leases_and_order(client: &Client) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Lease { id } in client.call::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let lease: LeaseTimeToLiveResponse = client.call(Method::LeaseTimeToLive, &request).await.unwrap();
+        lines.push(format!("lease {id}: {} s", lease.granted_ttl));
+    }
+    lines.sort();
+    let mut kvs = everything(client, 0).await;
+    kvs.sort_by_key(|kv| kv.create_revision);
+    for created in kvs.chunk_by(|one, other| one.create_revision == other.create_revision) {
+        lines.push(format!("{:?}", Vec::from_iter(created.iter().map(|kv| (&kv.key, kv.value.len(), kv.lease)))));
+    }
+    lines
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_keeps_the_leases_and_the_order_of_creation() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), Cluster::start(1));
+    let source = connect(etcd.endpoint()).await.unwrap();
+    let target = connect(cluster.endpoint(0)).await.unwrap();
+    let grant = async |client: &Client, id, ttl| {
+        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
+    };
+    let create_queue = async |name: &str| {
+        for number in (0..150).rev() {
+            put(&source, format!("{name}/{number:03}"), vec![0; number % 7 * 3_000], 0).await;
+        }
+        let twins = ["b", "a"].map(|key| PutRequest { key: format!("{name}/{key}").into(), ..Default::default() });
+        let together = TxnRequest { success: twins.map(RequestOp::from).into(), ..Default::default() };
+        source.call::<TxnResponse>(Method::Txn, &together).await.unwrap();
+        put(&source, format!("{name}/149"), "updated", 0).await;
+    };
+    for id in 1..=3 {
+        grant(&source, id, 300).await;
+        put(&source, format!("leased/{id}"), "", id).await;
+    }
+    create_queue("copied").await;
+    // An earlier import has left these leases.
+    grant(&target, 3, 900).await;
+    grant(&target, 4, 900).await;
+
+    let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--follow", "--replace"];
+    let mut import = Process::new("import", binaries::program("muster"), args.map(str::to_owned));
+    import.spawn();
+    eventually("the import follows", SOON, async || import.has_logged("following").then_some(())).await;
+    // So the import gets many events at once, and never sees that the lease 1 has ended.
+    import.pause();
+    for id in [1, 2] {
+        source.call::<Done>(Method::LeaseRevoke, &Lease { id }).await.unwrap();
+    }
+    grant(&source, 1, 3_600).await;
+    put(&source, "leased/1", "again", 1).await;
+    grant(&source, 5, 500).await;
+    create_queue("followed").await;
+    import.resume();
+    assert!(import.terminate(SOON).await.success(), "{}", import.whole_log());
+    assert_eq!(leases_and_order(&target).await, leases_and_order(&source).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_names_the_key_whose_value_is_too_large() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), Plan::new(1).args(&["--max-value-size", "64KiB"]).start());
+    let source = connect(etcd.endpoint()).await.unwrap();
+    let puts = [("first", 1), ("huge", 100_000)]
+        .map(|(key, size)| PutRequest { key: key.into(), value: vec![0; size].into(), ..Default::default() }.into());
+    source.call::<TxnResponse>(Method::Txn, &TxnRequest { success: puts.into(), ..Default::default() }).await.unwrap();
+    let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--replace"];
+    let said = muster(&args).await.exits(1).err;
+    assert!(said.contains("the key huge") && said.contains("--max-value-size"), "{said}");
+}

@@ -1,0 +1,170 @@
+//! Programs watch keys, hold leases and take locks while nodes die. They use the client library and the command line.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use futures_util::{Stream, StreamExt};
+use muster_api::txn::Operation;
+use muster_api::watch::EventKind;
+use muster_client::Error;
+use muster_e2e::cli::{CommandOutput, muster};
+use muster_e2e::cluster::SOON;
+use muster_e2e::{Cluster, eventually};
+use tokio::time::timeout;
+
+async fn next<T>(stream: &mut (impl Stream<Item = Result<T, Error>> + Unpin)) -> T {
+    timeout(SOON, stream.next()).await.expect("an item in time").expect("the stream goes on").unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let mut events = client.watch("k/").previous().started().await.unwrap();
+    // Each revision is larger than the buffers of a socket, so a kill ends the connection in the middle of one.
+    let keys: Vec<String> = (0..100).map(|key| format!("k/{key:02}")).collect();
+    let value = |round: usize| vec![round as u8; 10_000];
+    for round in 0..3 {
+        let puts = keys.iter().map(|key| Operation::put(key, value(round)));
+        let revision = puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap().revision;
+        for (number, key) in keys.iter().enumerate() {
+            let event = next(&mut events).await;
+            assert_eq!((event.item.key.as_bytes(), event.revision()), (key.as_bytes(), revision));
+            assert_eq!(event.value(), Some(&value(round)[..]));
+            let previous = event.previous.and_then(|previous| previous.value).map(|value| value.0.to_vec());
+            assert_eq!(previous, round.checked_sub(1).map(value));
+            if number == 0 {
+                cluster.nodes[round].kill();
+            }
+        }
+        assert_eq!(events.completed(), Some(revision));
+        cluster.nodes[round].start().await;
+        cluster.settled().await;
+    }
+
+    let oldest = client.put("k/last", "").await.unwrap().revision;
+    assert_eq!(next(&mut events).await.revision(), oldest);
+    client.compact(oldest).await.unwrap();
+    eventually("a watch from before the compaction is refused", SOON, async || {
+        let first = client.watch("k/").from(2).next().await?;
+        matches!(first, Err(Error::Compacted { oldest: named }) if named == oldest).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_renewing() {
+    const TTL: Duration = Duration::from_secs(4);
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    let election = client.election("scheduler");
+    let mut leaders = pin!(election.observe().map(|leader| Ok(leader?.map(|leader| leader.value.0.to_vec()))));
+    assert_eq!(next(&mut leaders).await, None);
+    let alice = election.campaign("alice").ttl(TTL).await.unwrap();
+    client.put("address", "alice").lease(alice.lease().id()).await.unwrap();
+    assert_eq!(next(&mut leaders).await.unwrap(), b"alice");
+    let mut address = client.watch_key("address").started().await.unwrap();
+    let bob = tokio::spawn(election.campaign("bob").ttl(TTL).into_future());
+
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].kill();
+    assert!(timeout(TTL + TTL / 2, alice.lost()).await.is_err(), "the lock was lost");
+    assert!(!bob.is_finished());
+
+    // Alice crashes: she neither renews nor releases her lock.
+    let (token, is_held, lease) = (alice.token(), alice.is_held(), alice.lease().id());
+    let earliest = Instant::now() + alice.lease().remaining();
+    drop(alice);
+    let bob = timeout(SOON, bob).await.unwrap().unwrap().unwrap();
+    assert!(Instant::now() >= earliest && bob.token() > token);
+    assert_eq!(next(&mut leaders).await.unwrap(), b"bob");
+    assert_eq!(next(&mut address).await.kind, EventKind::Delete);
+    assert_eq!(client.renew(lease).await.unwrap(), None);
+    assert!(!client.txn().when(is_held).then(Operation::put("late", "")).await.unwrap().succeeded);
+
+    bob.release().await.unwrap();
+    assert_eq!(next(&mut leaders).await, None);
+}
+
+/// Runs `muster ARGS -- sh -c SCRIPT`.
+async fn with_script(cluster: &Cluster, args: &[&str], script: &str) -> CommandOutput {
+    muster(&[&["--endpoint", &cluster.endpoint(0)], args, &["--", "sh", "-c", script]].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_run_for_each_change_and_under_a_lock() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let run = async |args: &[&str], script: &str| with_script(&cluster, args, script).await;
+
+    let put = client.put("jobs/1", "first").await.unwrap().revision;
+    client.put("other", "").await.unwrap();
+    let delete = client.delete("jobs/1").await.unwrap().revision;
+    let script = r#"echo "$MUSTER_WATCH_REVISION $MUSTER_WATCH_TYPE $MUSTER_WATCH_KEY $(cat)."
+                    [ "$MUSTER_WATCH_TYPE" = put ] || exit 42"#;
+    let said = run(&["watch", "--prefix", "jobs/", "--from", "1"], script).await.exits(42);
+    assert_eq!(said.out, format!("{put} put jobs/1 first.\n{delete} delete jobs/1 .\n"));
+    assert!(said.err.contains(&format!("--from {delete}")), "{}", said.err);
+
+    // `mkdir` fails if another holder is running.
+    let folder = cluster.folder("held").display().to_string();
+    let script = format!("mkdir {folder} && sleep 0.2 && rmdir {folder} && echo $MUSTER_LOCK_TOKEN");
+    let holder = async || run(&["lock", "backup"], &script).await.exits(0).out;
+    let (first, second, third) = tokio::join!(holder(), holder(), holder());
+    assert!(first != second && second != third && first != third);
+    run(&["lock", "backup"], "exit 42").await.exits(42);
+
+    let take_away = async {
+        eventually("the command runs", SOON, async || cluster.folder("held").exists().then_some(())).await;
+        let holder = client.holder("backup").await.unwrap().unwrap();
+        run(&["lock", "backup", "--wait", "0s"], "true").await.exits(4);
+        client.revoke(holder.lease).await.unwrap();
+    };
+    let script = format!("mkdir {folder}; sleep 50; echo finished");
+    let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), take_away);
+    assert!(said.out.is_empty() && said.exits(1).err.contains("was lost"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_ends_a_command_and_its_children() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let run = async |args: &[&str], script: &str| with_script(&cluster, args, script).await;
+    // The child is an orphan, has a process group of its own, and ignores the signal.
+    let script = |signal| {
+        format!(r#"setsid -f sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; sleep 9"#)
+    };
+    for (signal, status) in [("HUP", 129), ("TERM", 143)] {
+        assert_eq!(run(&["lock", "backup", "--ttl", "1h"], &script(signal)).await.exits(status).out, "");
+        assert_eq!(client.holder("backup").await.unwrap(), None);
+    }
+
+    // The first command leaves a child that holds its input open and reads nothing. Only the second command ends it.
+    client.put("job", vec![0; 500_000]).await.unwrap();
+    let second = client.put("job", "").await.unwrap().revision;
+    let pid = cluster.folder("pid").display().to_string();
+    let leave_child = format!("exec 3<&0; sleep 50 <&3 >&- 2>&- & echo $! >{pid}; exit");
+    let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ {leave_child}; }}; kill $(cat {pid}) || exit 9");
+    let said = run(&["watch", "job", "--from", "1"], &format!("{idle}; {}", script("TERM"))).await.exits(143);
+    assert!(said.out.is_empty() && said.err.contains(&format!("--from {second}")), "{}", said.err);
+
+    // A client that gives up leaves the queue.
+    let _held = client.lock("backup").await.unwrap();
+    let queue = async || client.list("_locks/backup/").next_page().await.unwrap().unwrap().len();
+    let queued = eventually("the second client waits", SOON, async || (queue().await == 2).then_some(()));
+    assert!(client.lock("backup").unless(queued).await.unwrap().is_err());
+    assert_eq!(queue().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
+    let cluster = Cluster::start(1).await;
+    let node = cluster.nodes[0].process.pid();
+    let now = "date +%s.%N";
+    let script = format!("trap '{now}; kill -CONT {node}' TERM; {now}; kill -STOP {node}; sleep 50 & wait");
+    let said = with_script(&cluster, &["lock", "backup", "--ttl", "4s"], &script).await;
+    let times: Vec<f64> = said.exits(1).out.lines().map(|time| time.parse().unwrap()).collect();
+    // SIGTERM is due after 2.75 s.
+    assert!(times[1] - times[0] < 3.7, "{times:?}");
+}

@@ -1,0 +1,72 @@
+//! Half-open connections: a firewall on the way has restarted and forgotten them, and silently drops their packets.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::time::Instant;
+
+use muster_e2e::cluster::SOON;
+use muster_e2e::figures::figure;
+use muster_e2e::netns::Net;
+use muster_e2e::skip::needs;
+use muster_e2e::{Cluster, Load, eventually, firewall};
+
+/// A cluster of three nodes, in which all packets on the leader's current connections are dropped; `None` if this
+/// machine does not support it.
+async fn forgotten() -> Option<(Net, Cluster, usize)> {
+    let net = needs("root and network namespaces", Net::new(3))?;
+    let mut cluster = net.cluster().await;
+    let leader = cluster.leader().await;
+    let streams = needs("nft and ss", firewall::forget(&net, leader))?;
+    assert!(streams >= 6, "log entries, heartbeats and requests to both followers: {streams}");
+    Some((net, cluster, leader))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_continue_through_every_node() {
+    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let began = Instant::now();
+    for node in 0..3 {
+        eventually("a write through every node", SOON, async || {
+            cluster.http.put(cluster.nodes[node].url("/kv/key"), "x").send().await.ok().filter(|answer| answer.is_ok())
+        })
+        .await;
+    }
+    figure(
+        "all connections of the leader forgotten, writes through every node",
+        &format!("{} ms", began.elapsed().as_millis()),
+    );
+    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+    cluster.settled().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn linearizable_reads_continue_without_writes() {
+    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let began = Instant::now();
+    for node in 0..3 {
+        eventually("a linearizable read through every node", SOON, async || {
+            let read = cluster.http.get(cluster.nodes[node].url("/kv/none?consistency=linearizable")).send().await;
+            read.ok().filter(|answer| answer.status == 404)
+        })
+        .await;
+    }
+    figure(
+        "all connections of the leader forgotten, linearizable reads",
+        &format!("{} ms", began.elapsed().as_millis()),
+    );
+    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+    cluster.settled().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_keeps_a_leader_under_load() {
+    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let everybody: Vec<String> = (0..3).map(|node| cluster.endpoint(node)).collect();
+    let load = Load::plain(&cluster.http, &everybody, "load", 3);
+    let since = Instant::now();
+    load.more_acks(100, SOON).await;
+    let gap = load.so_far().next_ack_after(since).expect("writes continue");
+    figure("all connections of the leader forgotten, next write of plain HTTP", &format!("{} ms", gap.as_millis()));
+    let settled = cluster.settled().await;
+    load.stop().await.check(&cluster.everything(settled, "").await);
+    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+}

@@ -1,0 +1,391 @@
+//! A cluster of simulated nodes, each with its own machine and data directory.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_node::flags::{
+    Flags, Recover, {self},
+};
+use muster_node::members::identity::Identity;
+use muster_node::model::Author;
+use muster_node::raft::{EngineRole, Replication};
+use muster_node::startup::parts::{Data, End, Parts};
+use muster_node::startup::recovery::{self};
+use muster_node::storage::StorageOptions;
+use muster_ring_core::Layout;
+use muster_sim_runtime::{Simulation, disk};
+use muster_test_support::history::record::LeaderReport;
+use tempfile::TempDir;
+use tokio::sync::{mpsc, watch};
+use uuid::Uuid;
+
+use crate::client::Nodes;
+use crate::layouts::{Layouts, is_at_rest};
+use crate::recorder::Recorder;
+use crate::{service, watchdog};
+
+/// The port of each node for its peers.
+pub(crate) const PEER_PORT: u16 = 8051;
+const HTTP_PORT: u16 = 8050;
+/// The size of a log segment. It is small, so that a run of twenty seconds creates and purges several.
+const SEGMENT: u64 = 32 << 10;
+/// The size of the log between two snapshots. It is small, so that a node needs a snapshot after a few seconds of
+/// absence.
+const SNAPSHOT_EVERY: u64 = 64 << 10;
+/// How often each node records whether it leads.
+const LEADER_CHECK: Duration = Duration::from_millis(20);
+/// How long a transfer of the leadership may take.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The nodes and their simulation.
+pub struct Cluster {
+    /// The simulation. Its last machine is that of the clients, and the others are the nodes.
+    pub sim: Simulation,
+    /// The request queues of the nodes.
+    pub requests: Nodes,
+    /// The observations of the clients and nodes.
+    pub recorder: Recorder,
+    /// The layouts of the ring that the nodes have used.
+    pub layouts: Layouts,
+    /// The setting `voters` of the cluster. Change it before the first node starts.
+    pub wanted_voters: usize,
+    nodes: Vec<Node>,
+    clients: usize,
+    /// The cluster exists. From now on, a node with an empty disk joins it.
+    founded: bool,
+    /// The number of leader transfers.
+    transfers: Arc<AtomicU64>,
+    folder: TempDir,
+}
+
+struct Node {
+    dir: PathBuf,
+    /// The number of starts.
+    starts: u64,
+    /// The node starts without seeds.
+    alone: bool,
+    /// The disk only pretends to sync, and loses everything since then in a power failure.
+    lies: bool,
+    process: Arc<Mutex<Process>>,
+}
+
+/// A process of a node.
+#[derive(Debug, Default)]
+struct Process {
+    replication: Weak<Replication>,
+    /// The id of the node, and the layout that it uses.
+    layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
+    ended: Option<Result<End, String>>,
+}
+
+fn address(node: usize) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, u8::try_from(node + 1).expect("few nodes"))
+}
+
+impl Cluster {
+    /// Creates `count` machines with empty disks, and one for the clients.
+    pub fn new(seed: u64, count: usize) -> Self {
+        let mut sim = Simulation::new(seed);
+        let memory = PathBuf::from("/dev/shm");
+        let folder =
+            if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.expect("a folder");
+        let node = |number: usize| Node {
+            dir: folder.path().join(format!("n{number}")),
+            starts: 0,
+            alone: false,
+            lies: false,
+            process: Arc::default(),
+        };
+        let nodes: Vec<Node> = (0..count).map(node).collect();
+        for machine in 0..=count {
+            sim.add(IpAddr::V4(address(machine)));
+        }
+        let requests = Nodes::default();
+        (0..count).for_each(|node| requests.set(node, None));
+        let (recorder, transfers) = (Recorder::default(), Arc::default());
+        let mut this = Self {
+            sim,
+            requests,
+            recorder,
+            layouts: Layouts::default(),
+            wanted_voters: 5,
+            nodes,
+            clients: count,
+            founded: false,
+            transfers,
+            folder,
+        };
+        this.sim.start(count, || async {});
+        this
+    }
+
+    /// The number of nodes.
+    pub fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// The number of the clients' machine.
+    pub fn clients(&self) -> usize {
+        self.clients
+    }
+
+    fn flags(&self, node: usize) -> Flags {
+        let here = address(node);
+        let mut args = vec!["muster-node".to_owned(), "--name".to_owned(), format!("n{node}")];
+        let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
+        add("--peer", format!("{here}:{PEER_PORT}"));
+        add("--http", format!("{here}:{HTTP_PORT}"));
+        add("--data-dir", self.nodes[node].dir.display().to_string());
+        add("--cache-size", "1MiB".to_owned());
+        add("--voters", self.wanted_voters.to_string());
+        add("--replace-after", "3s".to_owned());
+        // The first node creates the cluster. Later, with an empty disk, it has to join the others.
+        if !self.nodes[node].alone && (node != 0 || self.founded) {
+            for other in (0..self.count()).filter(|other| *other != node) {
+                add("--join", format!("{}:{PEER_PORT}", address(other)));
+            }
+        }
+        let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
+        (flags.snapshot_every.0, flags.log_keep.0) = (SNAPSHOT_EVERY, SEGMENT);
+        flags
+    }
+
+    /// Starts the process of a node. A running process is killed first.
+    pub fn start(&mut self, node: usize) {
+        let flags = self.flags(node);
+        self.nodes[node].starts += 1;
+        let process = Arc::new(Mutex::new(Process::default()));
+        self.nodes[node].process = process.clone();
+        let (sender, requests) = mpsc::unbounded_channel();
+        self.requests.set(node, Some(sender));
+        let recorder = self.recorder.clone();
+        self.sim.start(node, || async move {
+            let ended = run(flags, requests, recorder, process.clone()).await;
+            process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
+        });
+    }
+
+    /// Kills the process of a node, or turns its machine off.
+    pub fn stop(&mut self, node: usize, power_fails: bool) {
+        self.requests.set(node, None);
+        self.nodes[node].process = Arc::default();
+        if power_fails && std::mem::take(&mut self.nodes[node].lies) {
+            self.sim.power_off(node);
+            disk::restore(&self.nodes[node].dir, false).expect("the disk is restored");
+            return;
+        }
+        let states = ["state", "ring/state"].map(|state| self.nodes[node].dir.join(state));
+        // The storage engines write files when they are dropped, which a killed process cannot do.
+        states.iter().for_each(|state| disk::keep(state).expect("the state is copied"));
+        if power_fails {
+            self.sim.power_off(node);
+        } else {
+            self.sim.kill(node);
+        }
+        states.iter().for_each(|state| disk::restore(state, power_fails).expect("the state is restored"));
+    }
+
+    /// From now on, all disks only pretend to sync. A power failure restores their current content.
+    pub fn stop_syncing(&mut self) {
+        for node in &mut self.nodes {
+            disk::keep(&node.dir).expect("the disk is copied");
+            node.lies = true;
+        }
+    }
+
+    /// Recovers the cluster from the disk of a stopped node. An operator may do this only after all other nodes are
+    /// lost.
+    ///
+    /// # Errors
+    /// If the node refuses the recovery.
+    pub fn recover(&mut self, node: usize, cluster: Uuid) -> Result<String, String> {
+        assert!(!self.sim.runs(node), "the node still runs");
+        self.nodes[node].alone = true;
+        let dir = &self.nodes[node].dir;
+        let recover = Recover { confirm: Some(cluster), even_if_reached: true };
+        self.sim.within(node, || {
+            // The recovery would try to connect to the known peers with real sockets.
+            Identity::open(dir, true)
+                .and_then(|mut identity| identity.keep_peers(Vec::new()))
+                .map_err(|error| error.to_string())?;
+            recovery::run(dir, &recover).map_err(|error| error.to_string())
+        })
+    }
+
+    /// Empties the disk of a stopped node.
+    pub fn wipe(&mut self, node: usize) {
+        assert!(!self.sim.runs(node), "the node still runs");
+        std::fs::remove_dir_all(&self.nodes[node].dir).expect("the disk is emptied");
+    }
+
+    /// The first running node that considers itself the leader.
+    pub fn leader(&self) -> Option<usize> {
+        (0..self.count()).find(|&node| self.look(node, |replication| leads(replication).is_some()) == Some(true))
+    }
+
+    /// Inspects the replication of a node, if its process runs.
+    pub fn look<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Replication>) -> T) -> Option<T> {
+        if !self.sim.is_awake(node) {
+            return None;
+        }
+        let replication =
+            self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner).replication.upgrade()?;
+        Some(self.sim.within(node, || inspect(&replication)))
+    }
+
+    /// Checks that all nodes are voters, and that no other voter exists.
+    ///
+    /// # Errors
+    /// A description of the current state.
+    pub fn is_complete(&self) -> Result<(), String> {
+        let every = || 0..self.count();
+        let nodes: BTreeSet<_> = every().filter_map(|node| self.look(node, |it| it.view.me())).collect();
+        let leader = self.leader();
+        let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
+        // This number is lower while the voters change.
+        let spare = leader.and_then(|leader| self.look(leader, |it| it.view.failures_tolerated()));
+        let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
+        let settled = spare.is_some_and(|spare| spare >= (self.count() - 1) / 2);
+        if all_may_vote && settled && nodes.len() == self.count() && voters.as_ref() == Some(&nodes) {
+            return Ok(());
+        }
+        Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}, {spare:?} may fail"))
+    }
+
+    /// Checks that these nodes own equal parts of the ring, and that no slot moves. A ring that does not exist is at rest.
+    ///
+    /// # Errors
+    /// A description of the current state.
+    pub fn is_ring_at_rest(&self, nodes: impl IntoIterator<Item = usize>) -> Result<(), String> {
+        let ids = nodes.into_iter().map(|node| self.identity(node).ok_or_else(|| format!("n{node} does not run")));
+        let ids = ids.collect::<Result<_, _>>()?;
+        self.layouts.latest().map_or(Ok(()), |layout| is_at_rest(layout, &ids))
+    }
+
+    /// Starts a transfer of the leadership to any node.
+    pub fn transfer(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let Some(replication) = self.look(leader, Arc::clone) else { return };
+        let transfers = self.transfers.clone();
+        self.sim.spawn(leader, async move {
+            // The transfer fails if no other node can lead.
+            if replication
+                .requests
+                .transfer(None, &Author::Node, tokio::time::Instant::now() + TRANSFER_TIMEOUT)
+                .await
+                .is_ok()
+            {
+                transfers.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+    }
+
+    /// The number of successful transfers.
+    pub fn transfers(&self) -> u64 {
+        self.transfers.load(Ordering::Relaxed)
+    }
+
+    /// The number of starts of a node.
+    pub fn starts(&self, node: usize) -> u64 {
+        self.nodes[node].starts
+    }
+
+    /// The id of a node, if its process runs.
+    pub fn identity(&self, node: usize) -> Option<Uuid> {
+        self.look(node, |replication| replication.view.me())
+    }
+
+    /// Call this once the cluster is complete. From now on, a node with an empty disk joins it.
+    pub fn set_founded(&mut self) {
+        self.founded = true;
+    }
+
+    /// The number of voters, according to the leader.
+    pub fn voters(&self) -> usize {
+        self.leader().and_then(|leader| self.look(leader, |replication| replication.view.voters().len())).unwrap_or(0)
+    }
+
+    /// Lets one millisecond pass. Restarts a node that has set its data aside, as the real process does.
+    ///
+    /// # Errors
+    /// If a node has stopped by itself for another reason.
+    pub fn step(&mut self) -> Result<(), String> {
+        self.sim.step();
+        watchdog::step();
+        for node in 0..self.count() {
+            if self.sim.runs(node) && !self.sim.is_powered(node) {
+                self.stop(node, true);
+            }
+            let mut process = self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some((id, layout)) = &mut process.layout
+                && matches!(layout.has_changed(), Ok(true))
+            {
+                self.layouts.note(*id, &layout.borrow_and_update(), muster_sim_runtime::now());
+            }
+            let ended = process.ended.take();
+            drop(process);
+            match ended {
+                None => {}
+                Some(Ok(End::RolledBack)) => {
+                    self.stop(node, false);
+                    muster_node::members::set_aside::set_aside(&self.nodes[node].dir)
+                        .map_err(|error| error.to_string())?;
+                    self.start(node);
+                }
+                // The simulated disks are never full.
+                Some(Ok(End::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
+                Some(Ok(End::Stopped | End::Left)) => return Err(format!("n{node} was removed without a request")),
+                Some(Err(why)) => return Err(format!("n{node} stopped: {why}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// The directory of all data directories.
+    pub fn folder(&self) -> &std::path::Path {
+        self.folder.path()
+    }
+}
+
+fn leads(replication: &Replication) -> Option<u64> {
+    let figures = replication.view.figures();
+    (figures.role == Some(EngineRole::Leader)).then_some(figures.term)
+}
+
+async fn run(
+    flags: Flags,
+    requests: mpsc::UnboundedReceiver<service::Request>,
+    recorder: Recorder,
+    process: Arc<Mutex<Process>>,
+) -> Result<End, String> {
+    let text = |error: &dyn std::error::Error| error.to_string();
+    let options = StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: SEGMENT, reserve_bytes: 0 };
+    let data = Data::open(&flags, &options).map_err(|error| text(&error))?;
+    let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
+    let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
+    let parts = Parts::start(&flags, data, (udp, tcp), flags.http.address, None).await.map_err(|error| text(&error))?;
+    *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
+        replication: Arc::downgrade(&parts.replication),
+        layout: Some((parts.replication.view.me(), parts.simulated_ring().layouts())),
+        ended: None,
+    };
+    tokio::spawn(service::serve(parts.keyspace.clone(), parts.simulated_ring(), requests));
+    tokio::spawn(record_leader(parts.replication.clone(), recorder));
+    parts.run().await.map_err(|error| text(&error))
+}
+
+/// Records regularly whether this node leads.
+async fn record_leader(replication: Arc<Replication>, recorder: Recorder) {
+    loop {
+        if let Some(term) = leads(&replication) {
+            let leader_report = LeaderReport { term, leader: replication.view.me(), at: recorder.now() };
+            recorder.with(|record| record.leader_reports.push(leader_report));
+        }
+        tokio::time::sleep(LEADER_CHECK).await;
+    }
+}

@@ -1,0 +1,30 @@
+//! Records the scenes of the course. `course/scenes/index.html` plays them.
+//!
+//! ```text
+//! scenes (election, write, partition) -- observer -- whole nodes --+
+//! rumour ------------------------------- SWIM's own simulator -----+-- recording --> recordings.js
+//! ```
+
+mod connections;
+mod observer;
+mod recording;
+mod rumour;
+mod scenes;
+
+use std::path::Path;
+
+/// Records all scenes into a folder. The result is always the same.
+///
+/// # Panics
+/// If the file cannot be written.
+pub fn record(folder: &Path) {
+    let scenes = [
+        ("election", scenes::election()),
+        ("write", scenes::write()),
+        ("partition", scenes::partition()),
+        ("rumour", rumour::record()),
+    ];
+    let scenes = scenes.map(|(name, scene)| format!("{name}: {},\n", scene.into_script())).concat();
+    let script = format!("// Written by `testing/sim/cargo run -- --record`.\nconst recordings = {{\n{scenes}}}\n");
+    std::fs::write(folder.join("recordings.js"), script).expect("the folder can be written");
+}

@@ -1,0 +1,94 @@
+//! Runs many seeds, `whole --from 1 --count 1000`, or a single one with its log, `whole --from 17 --story`. Also records
+//! the scenes of the course, `whole --record course/scenes`.
+
+#[cfg(not(simulated))]
+fn main() -> std::process::ExitCode {
+    eprintln!("this program needs the simulated world; docs/reliability.md shows how to build it");
+    std::process::ExitCode::from(2)
+}
+
+#[cfg(simulated)]
+fn main() -> std::process::ExitCode {
+    simulated::main()
+}
+
+#[cfg(simulated)]
+mod simulated {
+    use std::path::PathBuf;
+    use std::process::ExitCode;
+    use std::time::Instant;
+
+    use clap::Parser;
+    use muster_sim::course;
+    use muster_sim::run::{Plan, run};
+
+    /// The allocator of `muster-node`. That of the system takes a tenth of a run.
+    #[global_allocator]
+    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+    /// Runs whole nodes in a simulated world.
+    #[derive(Debug, Parser)]
+    struct Arguments {
+        /// The first seed
+        #[arg(long, default_value_t = 1)]
+        from: u64,
+        /// The number of seeds
+        #[arg(long, default_value_t = 1)]
+        count: u64,
+        /// Print all events of a run
+        #[arg(long)]
+        story: bool,
+        /// Run each seed twice and compare the runs
+        #[arg(long)]
+        twice: bool,
+        /// Continue after a violation
+        #[arg(long)]
+        keep_going: bool,
+        /// Instead, record the scenes of the course into this folder
+        #[arg(long, value_name = "FOLDER")]
+        record: Option<PathBuf>,
+    }
+
+    #[expect(clippy::print_stdout, reason = "a program for a terminal")]
+    pub(super) fn main() -> ExitCode {
+        // Every power cut makes the nodes log errors.
+        env_logger::init_from_env(env_logger::Env::default().default_filter_or("off"));
+        let arguments = Arguments::parse();
+        if let Some(folder) = &arguments.record {
+            course::record(folder);
+            return ExitCode::SUCCESS;
+        }
+        let (began, mut failed) = (Instant::now(), 0);
+        for seed in arguments.from..arguments.from + arguments.count {
+            let plan = Plan { seed, ..Plan::default() };
+            let report = run(&plan);
+            if arguments.story {
+                report.log.iter().for_each(|line| println!("{line}"));
+            }
+            println!(
+                "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
+                report.trace,
+                report.length,
+                report.record.counts(),
+                report.record.ring.len(),
+                report.situations,
+                report.violations.len()
+            );
+            report.violations.iter().take(10).for_each(|violation| println!("  {violation}"));
+            let different = arguments.twice.then(|| run(&plan)).filter(|again| again.trace != report.trace);
+            if let Some(again) = &different {
+                let at = again.traces.iter().zip(&report.traces).position(|(one, other)| one != other);
+                println!("  the second run differs from {at:?} ms on");
+            }
+            if !report.violations.is_empty() || different.is_some() {
+                failed += 1;
+                if !arguments.keep_going {
+                    println!("reproduce it with: whole --from {seed} --story");
+                    break;
+                }
+            }
+        }
+        println!("{failed} of {} seeds failed in {:.1} s", arguments.count, began.elapsed().as_secs_f64());
+        if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+}

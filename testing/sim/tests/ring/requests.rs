@@ -1,0 +1,123 @@
+//! Reads and writes while the owners stay the same.
+
+use muster_node::startup::parts::BrokenRule;
+use muster_ring_core::VersionVector;
+
+use super::*;
+
+/// One owner has a new value, and the others are about to get it. Meanwhile two clients read, one after the other.
+fn two_reads_during_a_write() -> Vec<String> {
+    /// Longer than the scene.
+    const LATE: Millis = 1_000;
+    let cluster = &mut start(3, 3);
+    perform(cluster, 0, "key", put("old"));
+    let [writer, near, far] = owners(cluster);
+    (0..3).for_each(|from| (0..3).for_each(|to| set_delay(cluster, from, to, 5)));
+    run_for(cluster, 100);
+
+    // The near owner takes the new value. The writer does not hear of that, and the far owner gets its offer too late.
+    set_delay(cluster, writer, far, LATE);
+    set_delay(cluster, near, writer, LATE);
+    begin(cluster, writer, "key", put("new"));
+    run_for(cluster, 40);
+    set_delay(cluster, writer, far, 5);
+    [near, far].map(|node| perform(cluster, node, "key", None)).concat()
+}
+
+#[test]
+fn a_read_stores_what_it_returns() {
+    assert_eq!(two_reads_during_a_write(), ["new", "new"]);
+    assert_eq!(BrokenRule::NoWriteBack.during(two_reads_during_a_write), ["new", "old"]);
+}
+
+/// Each write adds a sibling, so a write that is applied twice shows. If another node has forwarded it, that node sends it
+/// again.
+#[test]
+fn a_write_counts_once_if_its_coordinator_dies() {
+    let cluster = &mut start(3, 3);
+    let [coordinator, other, _] = owners(cluster);
+    let (mut acked, mut only_elsewhere) = (Vec::new(), 0);
+    for (asked, time) in [2, 4, 7, 11, 25].into_iter().flat_map(|time| [(coordinator, time), (other, time)]) {
+        // This opens the connections.
+        client(cluster, Consistency::All).begin(cluster, coordinator, "key", None).wait(cluster);
+        let value = format!("{asked}-{time}");
+        let write = RingWrite { value: Some(value.clone()), context: Some(VersionVector::default()) };
+        let answer = begin(cluster, asked, "key", Some(write));
+        run_for(cluster, time);
+        cluster.stop(coordinator, true);
+        let is_acked = matches!(answer.wait(cluster), RingAnswer::Found(_));
+        cluster.start(coordinator);
+        run_for(cluster, 1_000);
+        let has_it = [coordinator, other].map(|node| stored(cluster, node).contains(&value));
+        only_elsewhere += usize::from(asked == coordinator && has_it == [false, true]);
+        acked.extend(is_acked.then_some(value));
+    }
+    assert!(only_elsewhere > 0 && !acked.is_empty(), "the coordinator never died before its sync, or always");
+    settle(cluster);
+    let mut found = perform(cluster, 0, "key", None);
+    found.sort();
+    assert!(found.is_sorted_by(|one, next| one < next), "{found:?}");
+    assert!(acked.iter().all(|value| found.contains(value)), "{acked:?}, {found:?}");
+}
+
+/// The second owner cannot hear the first one, so it repeats a write itself. Meanwhile the first owner gives the third one
+/// newer versions. Then it fails, so no further attempt could get its vote.
+#[test]
+fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
+    /// Longer than the scene.
+    const LATE: Millis = 5_000;
+    let cluster = &mut start(3, 3);
+    let [first, second, third] = owners(cluster);
+    // This opens the connections.
+    for node in [first, second] {
+        client(cluster, Consistency::All).begin(cluster, node, "key", None).wait(cluster);
+    }
+    for (one, other, delay) in [(first, second, LATE), (second, third, 30)] {
+        set_delay(cluster, one, other, delay);
+        set_delay(cluster, other, one, delay);
+    }
+    let (answer, end) = (begin(cluster, second, "key", put("repeated")), muster_sim_runtime::now() + 900);
+    while muster_sim_runtime::now() < end {
+        perform(cluster, first, "key", put("other"));
+    }
+    cluster.stop(first, true);
+    let answer = answer.wait(cluster);
+    assert!(matches!(answer, RingAnswer::Found(_)), "{answer:?}");
+}
+
+/// The only voter is dead for ten times `replace-after`, and a new node waits to join.
+#[test]
+fn the_ring_serves_while_the_log_has_no_majority() {
+    let cluster = &mut start(4, 1);
+    let before = layout(cluster).version;
+    cluster.stop(0, false);
+    cluster.start(4);
+    for round in 0..6 {
+        let value = round.to_string();
+        perform_all(cluster, 1 + round % 3, 0..8, &put(&value));
+        run_for(cluster, 5_000);
+        assert_eq!(perform_all(cluster, 1, 0..8, &None), [value.as_str(); 8]);
+    }
+    assert_eq!((cluster.leader(), layout(cluster).version), (None, before));
+    cluster.start(0);
+    settle(cluster);
+    assert_eq!(perform_all(cluster, 4, 0..8, &None), ["5"; 8]);
+}
+
+/// Each node is down for a while, so that owners with other clocks continue its keys.
+#[test]
+fn wrong_clocks_change_no_order() {
+    const TEN_MINUTES: i64 = 600_000;
+    under_load(&mut start(3, 3), |cluster| {
+        cluster.sim.move_clock(0, TEN_MINUTES);
+        cluster.sim.move_clock(2, -TEN_MINUTES);
+        for node in 0..3 {
+            run_for(cluster, 700);
+            cluster.sim.move_clock(node, -3 * TEN_MINUTES);
+            run_for(cluster, 700);
+            cluster.stop(node, false);
+            run_for(cluster, 700);
+            cluster.start(node);
+        }
+    });
+}

@@ -1,0 +1,154 @@
+//! Random runs of whole nodes. `MUSTER_SEEDS` sets the number of seeds, or their range, such as `7..8`.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
+use std::sync::Arc;
+
+use muster_node::storage::{Storage, StorageOptions};
+use muster_sim::faults::Fault;
+use muster_sim::ring_faults::Situation;
+use muster_sim::run::{Control, Plan, Report, run};
+use muster_sim_runtime::{Simulation, disk};
+use muster_test_support::history::control::Control as ClientControl;
+
+/// The default number of seeds. `testing/sim/cargo run` can run more.
+const SEEDS: u64 = 5;
+
+fn seeds() -> Range<u64> {
+    let given = std::env::var("MUSTER_SEEDS").unwrap_or_default();
+    match given.split_once("..") {
+        Some((from, to)) => from.parse().expect("a seed")..to.parse().expect("a seed"),
+        None => 1..given.parse().unwrap_or(SEEDS) + 1,
+    }
+}
+
+fn run_without_violation(plan: &Plan) -> Report {
+    let report = run(plan);
+    let (seed, what) = (plan.seed, report.violations.iter().take(5).map(ToString::to_string).collect::<Vec<_>>());
+    assert!(what.is_empty(), "MUSTER_SEEDS={seed}..{}:\n{}\n{what:#?}", seed + 1, report.log.join("\n"));
+    report
+}
+
+#[test]
+fn acknowledged_writes_are_never_lost() {
+    let (mut acked, mut faults) = (0, BTreeSet::new());
+    for seed in seeds() {
+        let report = run_without_violation(&Plan { seed, ..Plan::default() });
+        acked += report.record.operations.iter().filter(|done| done.acked().is_some()).count();
+        for injection in &report.record.injections {
+            assert!(!injection.evidence.is_empty(), "{} has no effect", injection.fault);
+            faults.extend(injection.fault.split(" and ").map(str::to_owned));
+        }
+        println!("seed {seed}: {:016x}, {}", report.trace, report.record.counts());
+    }
+    assert!(acked > 100, "{acked}");
+    assert!(seeds().count() < SEEDS as usize || faults.len() > 8, "{faults:?}");
+}
+
+#[test]
+fn five_voters_keep_their_promises_without_a_majority() {
+    let plan = Plan { seed: 2, faults: vec![Fault::LostMajority, Fault::LeaderInMinority], control: None };
+    let minorities = run_without_violation(&plan).record.minorities;
+    let kinds = BTreeSet::from_iter(minorities.iter().map(|minority| minority.is_outage));
+    assert_eq!(kinds.len(), 2, "the run must have both faults");
+}
+
+#[test]
+fn runs_meet_the_faults_of_the_ring() {
+    use Situation::{BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete};
+    let mut missing = BTreeSet::from([BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete]);
+    // With these seeds, a fourth node joins late.
+    let meets_all = (4..100).step_by(12).any(|seed| {
+        let plan = Plan { seed, faults: vec![Fault::CutOff, Fault::PowerOff], control: None };
+        missing = &missing - &run_without_violation(&plan).situations;
+        missing.is_empty()
+    });
+    assert!(meets_all, "{missing:?}");
+}
+
+/// The second run has to share the processors, so it takes longer.
+#[test]
+fn a_seed_gives_the_same_run_on_a_busy_machine() {
+    let traces = |seed| run(&Plan { seed, ..Plan::default() }).traces;
+    let first = traces(8);
+    let busy = Arc::new(());
+    for _ in 0..std::thread::available_parallelism().unwrap().get() {
+        let busy = Arc::downgrade(&busy);
+        std::thread::spawn(move || while busy.strong_count() > 0 {});
+    }
+    let second = traces(8);
+    drop(busy);
+    let different = second.iter().zip(&first).position(|(one, other)| one != other);
+    assert_eq!(different, None, "the millisecond from which the runs differ");
+    assert_ne!(traces(2), first);
+}
+
+/// Nodes refuse snapshots when little space is free. So with the real disk, other programs once changed the runs.
+#[test]
+fn nodes_see_the_free_space_of_a_simulated_disk() {
+    let (mut sim, dir) = (Simulation::new(1), tempfile::tempdir().unwrap());
+    let machine = sim.add(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+    let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+    let free = sim.within(machine, || Storage::open(dir.path(), &options).unwrap().status().disk.free_bytes);
+    assert_eq!(free, disk::FREE_BYTES);
+}
+
+/// Checks that one of the judges finds a defect within a few seeds.
+fn detects(faults: &[Fault], control: Control, judges: &[&str]) {
+    let found = (1..20).find_map(|seed| {
+        let report = run(&Plan { seed, faults: faults.to_vec(), control: Some(control) });
+        let all: BTreeSet<&str> = report.violations.iter().map(|violation| violation.judge).collect();
+        let found = report.violations.iter().find(|violation| judges.contains(&violation.judge)).cloned()?;
+        Some((seed, found, all))
+    });
+    let (seed, violation, all) = found.expect("a judge finds the defect");
+    println!("{control:?}: seed {seed}, by {all:?}: {violation}");
+}
+
+#[test]
+fn stale_reads_are_detected() {
+    let faults = [Fault::Pause, Fault::CutOff, Fault::Slow];
+    detects(&faults, Control::Client(ClientControl::StaleReads), &["order", "linearizable"]);
+}
+
+#[test]
+fn a_retry_that_is_applied_twice_is_detected() {
+    detects(&[Fault::Kill, Fault::Slow], Control::Client(ClientControl::TwiceApplied), &["once", "linearizable"]);
+}
+
+#[test]
+fn ring_reads_of_a_single_copy_are_detected() {
+    let faults = [Fault::Pause, Fault::CutOff, Fault::Slow];
+    detects(&faults, Control::Client(ClientControl::StaleReads), &["atomic"]);
+}
+
+#[test]
+fn disks_that_do_not_sync_are_detected() {
+    detects(&[Fault::PowerOffAll], Control::DisksDoNotSync, &["durable", "order", "linearizable", "cut"]);
+}
+
+#[test]
+fn unserved_requests_are_detected() {
+    detects(&[Fault::Halves], Control::HalvesAreBearable, &["served"]);
+}
+
+#[test]
+fn a_lost_write_to_one_owner_is_detected() {
+    detects(&[Fault::PowerOffAll, Fault::CutOff], Control::DisksDoNotSync, &["kept by one"]);
+}
+
+/// The two clusters never merge, so the run fails. The judges must report the lost writes as well.
+#[test]
+fn a_failed_run_is_judged_as_well() {
+    let report = run(&Plan { seed: 1, control: Some(Control::WrongRecovery), ..Plan::default() });
+    let judges: BTreeSet<&str> = report.violations.iter().map(|violation| violation.judge).collect();
+    assert!(judges.contains("run") && judges.contains("order") && judges.contains("durable"), "{judges:?}");
+    assert!(!report.record.copies.is_empty(), "no node could be read");
+}
+
+#[test]
+fn a_wrong_recovery_is_detected() {
+    detects(&[], Control::WrongRecovery, &["durable", "order", "linearizable", "cut", "leaders"]);
+}

@@ -1,0 +1,109 @@
+//! The judges check the record of a run for violations. Each file contains one property and shows that the judge
+//! rejects a broken history.
+//!
+//! | judge | property |
+//! |---|---|
+//! | [`linearizable`] | the writes and linearizable reads of every key fit into one order that respects real time |
+//! | [`order`] | revisions grow in real time over the whole store, and no two writes share one |
+//! | [`cut`] | a read shows the key as it was at the named revision |
+//! | [`durable`] | at the end, all acknowledged writes exist and no refused ones |
+//! | [`once`] | a repeated write is applied once |
+//! | [`stale`] | a read is no older than the answer says |
+//! | [`session`] | a user of the client library reads its own writes and never goes back in time |
+//! | [`own_writes`] | a node reads the writes that it has acknowledged |
+//! | [`minority`] | a node without a majority says so within 5 s |
+//! | [`leaders`] | a term has one leader |
+//! | [`replicas`] | all nodes have the same data at the end |
+//! | [`live`] | writes resume after a fault |
+//! | [`failures`] | no answer reports a failed node, unless its disk is faulty |
+//! | [`watches`] | a watch delivers each event once and in order, and its progress is never ahead of its events |
+//! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
+//! | [`leases`] | a lease never ends early, gets the time of an outage back, and ends in time |
+//! | [`locks`] | a lock has one holder at a time, and tokens grow |
+//! | [`abandoned`] | a call for a lock that gives up leaves no key behind, and releases no lock |
+//! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
+//! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
+//! | [`gone`] | a value of the ring that was deleted or replaced never returns |
+//! | [`siblings`] | each value in an answer of the ring was written, is there once, and was not replaced |
+
+pub mod abandoned;
+pub mod atomic;
+pub mod cut;
+pub mod durable;
+pub mod failures;
+pub mod gone;
+pub mod kept;
+pub mod leaders;
+pub mod leases;
+pub mod linearizable;
+pub mod live;
+pub mod locks;
+pub mod minority;
+pub mod once;
+pub mod order;
+pub mod own_writes;
+pub mod replicas;
+mod search;
+pub mod serializable;
+pub mod served;
+pub mod session;
+pub mod siblings;
+pub mod stale;
+#[cfg(test)]
+mod story;
+pub mod watches;
+pub mod write;
+
+use std::fmt;
+
+use crate::history::record::Record;
+
+/// A violation of a property.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    /// Name of the judge.
+    pub judge: &'static str,
+    /// Description.
+    pub what: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{}: {}", self.judge, self.what)
+    }
+}
+
+/// A judge with its name.
+pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
+
+/// All judges.
+pub const JUDGES: [Judge; 22] = [
+    ("linearizable", linearizable::judge),
+    ("order", order::judge),
+    ("cut", cut::judge),
+    ("durable", durable::judge),
+    ("once", once::judge),
+    ("stale", stale::judge),
+    ("session", session::judge),
+    ("own writes", own_writes::judge),
+    ("minority", minority::judge),
+    ("leaders", leaders::judge),
+    ("replicas", replicas::judge),
+    ("live", live::judge),
+    ("failures", failures::judge),
+    ("watches", watches::judge),
+    ("serializable", serializable::judge),
+    ("leases", leases::judge),
+    ("locks", locks::judge),
+    ("abandoned", abandoned::judge),
+    ("atomic", atomic::judge),
+    ("kept", kept::judge),
+    ("gone", gone::judge),
+    ("siblings", siblings::judge),
+];
+
+/// Runs all judges.
+pub fn judge(record: &Record) -> Vec<Violation> {
+    let by = |(judge, of): &Judge| of(record).into_iter().map(|what| Violation { judge, what }).collect::<Vec<_>>();
+    JUDGES.iter().flat_map(by).collect()
+}

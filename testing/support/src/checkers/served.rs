@@ -1,0 +1,67 @@
+//! The ring keyspace: one faulty node fails no request through the others.
+//!
+//! This is not among [`JUDGES`](super::JUDGES), because a busy machine may delay an answer too long. Only simulated runs
+//! treat its findings as violations.
+
+use std::collections::BTreeMap;
+
+use crate::history::record::{Injection, Record};
+use crate::history::ring::RingOperation;
+
+/// Counts failed requests without a fault, or during a single one that `is_bearable` for the request. Each fault with
+/// failures gives one line.
+pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation) -> bool) -> Vec<String> {
+    let mut counts: BTreeMap<&str, (usize, Vec<&RingOperation>)> = BTreeMap::new();
+    for done in &record.ring {
+        let overlaps =
+            |fault: &&Injection| fault.began <= done.ended && fault.recovered.is_none_or(|over| done.began <= over);
+        let mut faults = record.injections.iter().filter(overlaps);
+        let name = match (faults.next(), faults.next()) {
+            (None, _) => "no fault",
+            (Some(fault), None) if is_bearable(fault, done) => &fault.fault,
+            (Some(_), _) => continue,
+        };
+        let (all, failed) = counts.entry(name).or_default();
+        *all += 1;
+        failed.extend((!done.is_done()).then_some(done));
+    }
+    let line = |(name, (all, failed)): (&str, (usize, Vec<&RingOperation>))| {
+        let first = failed.first()?;
+        let (count, took) = (failed.len(), (first.ended - first.began) / 1_000);
+        let (at, what) = (first.began / 1_000, if first.write.is_some() { "write" } else { "read" });
+        let (answer, through) =
+            (&first.answer, first.asked.map_or("the library".to_owned(), |node| format!("node {node}")));
+        Some(format!(
+            "{name}: {count} of {all} requests failed; the first: a {what} through {through} at {at} ms, after {took} ms: \
+             {answer:?}"
+        ))
+    };
+    counts.into_iter().filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checkers::story::RingStory;
+
+    #[test]
+    fn failures_during_one_bearable_fault_are_found() {
+        let injection = |fault: &str, began, over| Injection {
+            fault: fault.to_owned(),
+            on: String::new(),
+            began,
+            ended: over,
+            recovered: Some(over),
+            evidence: String::new(),
+        };
+        let told = |injections| {
+            let story = RingStory::default().put("a", 0..1).refused("b", 10..12);
+            unserved(&Record { injections, ..story.record }, |fault, _| fault.fault == "kill").len()
+        };
+        let (kill, halves) = (|| injection("kill", 5, 20), || injection("halves", 11, 12));
+        assert_eq!(
+            [told(vec![]), told(vec![kill()]), told(vec![halves()]), told(vec![kill(), halves()])],
+            [1, 1, 0, 0]
+        );
+    }
+}

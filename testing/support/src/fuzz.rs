@@ -1,0 +1,100 @@
+//! Runs fuzz targets with their saved inputs and with random mutations of these.
+//!
+//! `MUSTER_FUZZ` is the number of mutations for each target, `MUSTER_FUZZ_TARGET` selects one target, and
+//! `MUSTER_FUZZ_SEED` is the random seed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+/// The name and the function of a fuzz target.
+pub type Target = (&'static str, fn(&[u8]));
+
+/// The saved inputs of a target.
+pub fn saved(corpus: &Path, target: &str) -> Vec<Vec<u8>> {
+    inputs(corpus, target).into_iter().map(|(_, bytes)| bytes).collect()
+}
+
+fn inputs(corpus: &Path, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
+    let mut paths: Vec<PathBuf> = fs::read_dir(corpus.join(target))
+        .expect("a folder for every target")
+        .map(|entry| entry.expect("a file").path())
+        .collect();
+    paths.sort();
+    paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("it can be read"))).collect()
+}
+
+/// Runs every target with its saved inputs.
+pub fn replay(targets: &[Target], corpus: &Path) {
+    for (target, run) in targets {
+        let inputs = inputs(corpus, target);
+        assert!(inputs.len() >= 3, "{target} has only {} inputs", inputs.len());
+        for (path, bytes) in inputs {
+            eprintln!("{}", path.display()); // Shown when it panics.
+            run(&bytes);
+        }
+    }
+}
+
+/// Runs every target with mutated inputs. The environment sets their number, or else `few` does.
+pub fn run_all(targets: &[Target], inputs: impl Fn(&str) -> Vec<Vec<u8>>, few: impl Fn(&str) -> u64) {
+    let wanted = std::env::var("MUSTER_FUZZ").ok().map(|value| value.parse().expect("a number"));
+    let only = std::env::var("MUSTER_FUZZ_TARGET").ok();
+    for (target, run) in targets {
+        if only.as_ref().is_some_and(|only| only != target) {
+            continue;
+        }
+        let runs = wanted.unwrap_or_else(|| few(target));
+        let began = Instant::now();
+        run_mutated(target, *run, &inputs(target), runs);
+        let seconds = began.elapsed().as_secs_f64();
+        eprintln!("{target}: {runs} executions in {seconds:.1} s");
+    }
+}
+
+/// Runs a target with mutated inputs.
+fn run_mutated(target: &str, run: fn(&[u8]), inputs: &[Vec<u8>], runs: u64) {
+    let seed = std::env::var("MUSTER_FUZZ_SEED").map_or(1, |value| value.parse().expect("a number"));
+    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let mut bytes: Vec<u8> = Vec::new();
+    for round in 0..runs {
+        bytes.clear();
+        bytes.extend_from_slice(&inputs[chance.random_range(0..inputs.len())]);
+        for _ in 0..chance.random_range(1..6) {
+            mutate(&mut bytes, inputs, &mut chance);
+        }
+        let caught = std::panic::catch_unwind(|| run(&bytes));
+        assert!(caught.is_ok(), "{target}, seed {seed}, round {round}: {bytes:?}");
+    }
+}
+
+fn mutate(bytes: &mut Vec<u8>, inputs: &[Vec<u8>], chance: &mut Xoshiro256PlusPlus) {
+    /// Typical limits of lengths and counts.
+    const EDGES: [u8; 8] = [0, 1, 2, 127, 128, 254, 255, 16];
+    if bytes.is_empty() {
+        bytes.push(chance.random());
+        return;
+    }
+    let at = chance.random_range(0..bytes.len());
+    match chance.random_range(0..8) {
+        0 | 1 => bytes[at] ^= 1 << chance.random_range(0..8),
+        2 => bytes[at] = chance.random(),
+        3 => bytes[at] = EDGES[chance.random_range(0..EDGES.len())],
+        4 => bytes[at] = bytes[at].wrapping_add(chance.random_range(0..5)).wrapping_sub(2),
+        5 => bytes.truncate(at),
+        6 => bytes.insert(at, chance.random()),
+        _ => {
+            let other = &inputs[chance.random_range(0..inputs.len())];
+            let from = chance.random_range(0..=other.len());
+            let to = chance.random_range(from..=other.len());
+            if bytes.len() + to - from < 8_192 {
+                let tail = bytes.split_off(at);
+                bytes.extend_from_slice(&other[from..to]);
+                bytes.extend_from_slice(&tail);
+            }
+        }
+    }
+}
