@@ -33,7 +33,10 @@ struct Flags {
 
 impl Flags {
     fn parse() -> Result<Self, Box<dyn Error>> {
-        let (mut bind, mut join, mut metadata, mut folder) = (None, Vec::new(), String::new(), None);
+        let mut bind = None;
+        let mut join = Vec::new();
+        let mut metadata = String::new();
+        let mut folder = None;
         let mut args = std::env::args().skip(1);
         while let Some(flag) = args.next() {
             let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
@@ -107,12 +110,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     options.seeds = flags.join;
     options.metadata = flags.metadata.into();
     // UDP and TCP share one port.
-    let (udp, tcp) = (UdpSocket::bind(flags.bind).await?, TcpListener::bind(flags.bind).await?);
+    let udp = UdpSocket::bind(flags.bind).await?;
+    let tcp = TcpListener::bind(flags.bind).await?;
     // This program accepts no streams, so it drops their receiver.
     let (cluster, _) = Cluster::start(options, udp, tcp).await?;
     println!("this is    {} at {}", cluster.id(), cluster.local_address());
 
-    let (mut events, mut lines) = (cluster.events(), lines());
+    let mut events = cluster.events();
+    let mut lines = lines();
     loop {
         tokio::select! {
             event = events.recv() => match event {

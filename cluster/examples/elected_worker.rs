@@ -36,7 +36,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let stamps = StampFile::new(std::env::temp_dir().join(format!("muster-worker-{id}")));
     let mut options = Options::new(Config::lan("workers"), id, address, stamps);
     options.seeds = args.collect();
-    let (udp, tcp) = (UdpSocket::bind(address).await?, TcpListener::bind(address).await?);
+    let udp = UdpSocket::bind(address).await?;
+    let tcp = TcpListener::bind(address).await?;
     let (cluster, _) = Cluster::start(options, udp, tcp).await?;
     println!("{id} at {address}");
 

@@ -58,7 +58,8 @@ impl World {
     }
 
     fn step(&mut self, number: usize, input: Input) {
-        let (member, now) = (&mut self.members[number], at(self.time));
+        let member = &mut self.members[number];
+        let now = at(self.time);
         let mut first = None;
         let counted = allocation_counter::measure(|| {
             member.handle(now, input).expect("never refused");
@@ -101,7 +102,8 @@ fn probes_and_acks_do_not_allocate() {
         world.run(WARM_UP);
         (world.allocations, world.steps) = (0, 0);
         world.run(MEASURED);
-        let (probes, steps) = (world.members[0].stats().probes_direct, world.steps);
+        let probes = world.members[0].stats().probes_direct;
+        let steps = world.steps;
         assert!(probes > 250 && steps > 400, "{probes} probes, {steps} steps: too few");
         assert_eq!(world.allocations, 0, "in {steps} steps, sealed: {}", !keys.is_open());
     }

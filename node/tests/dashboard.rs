@@ -222,7 +222,8 @@ fn hostile_page(node: SocketAddr) -> (u16, Receiver<String>) {
     let (told, tells) = channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let (page, told) = (page.clone(), told.clone());
+            let page = page.clone();
+            let told = told.clone();
             std::thread::spawn(move || {
                 let Some(Ok(first)) = BufReader::new(stream.try_clone().unwrap()).lines().next() else { return };
                 let length = page.len();
@@ -408,7 +409,8 @@ struct Browser {
 
 impl Browser {
     fn start() -> Option<Self> {
-        let (chromium, profile) = (chromium()?, tempfile::tempdir().unwrap());
+        let chromium = chromium()?;
+        let profile = tempfile::tempdir().unwrap();
         // The protocol uses the files 3 and 4.
         let mut shell = Command::new("sh");
         shell

@@ -168,7 +168,9 @@ fn idempotency_keys_are_short_visible_text() {
 fn a_write_of_a_session_applies_once() {
     let node = Node::start(&[]);
     let put = |key: &str, id: &str| node.send("PUT", &format!("/kv/{key}?session={id}"), &[], b"v");
-    let (one, two, three) = ("1".repeat(32), "2".repeat(32), "3".repeat(32));
+    let one = "1".repeat(32);
+    let two = "2".repeat(32);
+    let three = "3".repeat(32);
     let first = put("k", &format!("{one}-1-1"));
     assert_eq!((first.status, first.header("etag")), (201, Some("\"2\"")));
     assert_eq!(put("k", &format!("{one}-1-1")).text(), first.text(), "a retry");

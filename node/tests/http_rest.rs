@@ -141,7 +141,8 @@ fn the_configuration_is_read_and_set() {
 fn members_and_leadership_are_changed_with_care() {
     let node = Node::start(&[]);
     let members: Members = serde_json::from_slice(&node.get("/cluster/members").body).unwrap();
-    let (own, stranger) = (members.local, uuid::Uuid::new_v4());
+    let own = members.local;
+    let stranger = uuid::Uuid::new_v4();
     for (target, body, status) in [
         (format!("/cluster/members/{own}/leave"), "", 409),
         (format!("/cluster/members/{own}/remove"), "{}", 409),

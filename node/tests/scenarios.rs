@@ -55,12 +55,15 @@ impl Run {
 
     fn send(&self, request: &str) -> BufReader<TcpStream> {
         let mut words = request.splitn(3, ' ');
-        let (method, target, rest) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap_or_default());
+        let method = words.next().unwrap();
+        let target = words.next().unwrap();
+        let rest = words.next().unwrap_or_default();
         let (header, body) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((header, body)) => (format!("{header}\r\n"), body.trim_start()),
             None => (String::new(), rest),
         };
-        let (mut stream, length) = (self.node.connect(), body.len());
+        let mut stream = self.node.connect();
+        let length = body.len();
         write!(stream, "{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{header}Content-Length: {length}\r\n\r\n{body}").unwrap();
         BufReader::new(stream)
     }
@@ -102,7 +105,8 @@ fn play(name: &str) {
     let mut run = Run { node: Node::start(&[]), connections: HashMap::new(), leases: Vec::new() };
     // A linearizable read of an old revision waits until the history has begun.
     assert_eq!(run.node.get("/kv?revision=1&consistency=linearizable").status, 200);
-    let (written, mut given) = (std::fs::read_to_string(&path).unwrap(), String::new());
+    let written = std::fs::read_to_string(&path).unwrap();
+    let mut given = String::new();
     for line in written.lines().filter(|line| line.is_empty() || line.starts_with(['>', '#'])) {
         given += &format!("{line}\n");
         given.extend(line.strip_prefix("> ").map(|command| run.command(command)));

@@ -1,7 +1,7 @@
 //! Which node founds the cluster of one name.
 //!
 //! ```text
-//! no cluster known --enough newcomers--> offered to the lowest id --judge()--> recorded
+//! no cluster known --enough newcomers--> offered to the lowest id --check()--> recorded
 //!      ^                                       |
 //!      +--------- its lease ran out -----------+
 //! ```
@@ -117,7 +117,7 @@ impl KnownCluster {
 
     /// Whether a founding may be recorded: only if no other cluster is known. A cluster whose record was lost may be
     /// recorded again.
-    pub fn judge(&self, wanted: &Founding) -> Verdict {
+    pub fn check(&self, wanted: &Founding) -> Verdict {
         if self.recorded.as_ref() == Some(wanted) {
             return Verdict::Stands;
         }
@@ -241,22 +241,22 @@ mod tests {
         known.enter(id(2), None, 1, true);
         assert_eq!((known.offer(), known.standing()), (None, Some(id(100))));
         assert_eq!(
-            known.judge(&founding(200, 2)),
+            known.check(&founding(200, 2)),
             Verdict::Refused(Some(Standing { cluster_id: id(100), founder: None }))
         );
-        assert_eq!(known.judge(&founding(100, 1)), Verdict::Record, "its own id may be recorded again");
+        assert_eq!(known.check(&founding(100, 1)), Verdict::Record, "its own id may be recorded again");
     }
 
     #[test]
     fn the_first_record_stands_and_is_confirmed_again() {
         let mut known = KnownCluster::default();
         let first = founding(100, 1);
-        assert_eq!(known.judge(&first), Verdict::Record);
+        assert_eq!(known.check(&first), Verdict::Record);
         known.set_recorded(Some(first.clone()), false);
-        assert_eq!(known.judge(&first), Verdict::Stands);
+        assert_eq!(known.check(&first), Verdict::Stands);
         let standing = Some(Standing { cluster_id: id(100), founder: Some(id(1)) });
-        assert_eq!(known.judge(&founding(200, 2)), Verdict::Refused(standing));
-        assert_eq!(known.judge(&founding(100, 2)), Verdict::Refused(standing), "an id is founded by one node");
+        assert_eq!(known.check(&founding(200, 2)), Verdict::Refused(standing));
+        assert_eq!(known.check(&founding(100, 2)), Verdict::Refused(standing), "an id is founded by one node");
     }
 
     #[test]
@@ -308,7 +308,7 @@ mod tests {
         let mut known = KnownCluster::default();
         known.enter(id(7), Some(id(100)), 1, true);
         known.enter(id(8), Some(id(200)), 1, true);
-        assert_eq!(known.judge(&founding(100, 7)), Verdict::Refused(None));
+        assert_eq!(known.check(&founding(100, 7)), Verdict::Refused(None));
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub struct Member {
 }
 
 /// More recoveries than one cluster goes through. It bounds the memory for each node.
-const MOST_REPLACED: usize = 16;
+const MAX_REPLACED: usize = 16;
 
 /// Why a registration is refused. Nothing was changed, and the same request will be refused again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -96,7 +96,7 @@ impl Member {
             cluster: said.cluster,
             cluster_id: said.cluster_id,
             expect: said.bootstrap_expect,
-            replaces: said.replaces.into_iter().take(MOST_REPLACED).collect(),
+            replaces: said.replaces.into_iter().take(MAX_REPLACED).collect(),
             observed_ip,
         })
     }

@@ -103,7 +103,9 @@ impl Registrations {
         if known.is_none() && self.nodes.len() >= MAX_NODES {
             return Err(Full);
         }
-        let (id, cluster, observed_ip) = (member.id, member.cluster.clone(), member.observed_ip);
+        let id = member.id;
+        let cluster = member.cluster.clone();
+        let observed_ip = member.observed_ip;
         let before = self.take(id);
         self.enter(now, member, true);
         if let Some(before) = before {
@@ -222,8 +224,8 @@ impl Registrations {
     }
 
     /// Whether a founding may be recorded; [`Registrations::set_recorded`] does it once it is on disk.
-    pub fn judge(&self, name: &str, wanted: &Founding) -> Verdict {
-        self.clusters.get(name).map_or(Verdict::Record, |cluster| cluster.judge(wanted))
+    pub fn check(&self, name: &str, wanted: &Founding) -> Verdict {
+        self.clusters.get(name).map_or(Verdict::Record, |cluster| cluster.check(wanted))
     }
 
     /// Sets or takes away the record of a name, see [`KnownCluster::set_recorded`].
@@ -504,7 +506,7 @@ mod tests {
     fn a_recorded_cluster_is_not_founded_again() {
         let mut registrations = Registrations::new(LEASE, remembering());
         let founding = Founding { cluster_id: id(100), founder: id(1) };
-        assert_eq!(registrations.judge("muster", &founding), Verdict::Record);
+        assert_eq!(registrations.check("muster", &founding), Verdict::Record);
         registrations.set_recorded("muster", Some(founding), false);
         let answer = say(&mut registrations, 0, node(2, None, 1));
         assert_eq!((answer.found, answer.cluster_id), (false, Some(id(100))));

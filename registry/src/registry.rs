@@ -101,7 +101,8 @@ impl Registry {
     pub fn open(dir: &Path, lease: Duration) -> Result<Self, StoreError> {
         let (store, memory) = Store::open(dir)?;
         if memory.remembers {
-            let (nodes, foundings) = (memory.nodes.len(), memory.foundings.len());
+            let nodes = memory.nodes.len();
+            let foundings = memory.foundings.len();
             log::info!("remembered {nodes} nodes and {foundings} foundings from {}", dir.display());
         }
         let inner = Inner {
@@ -226,7 +227,7 @@ impl Registry {
     /// Records a founding, synced to disk. `Ok(true)`: now; `Ok(false)`: it stood already.
     pub fn found(&self, name: &str, founding: Founding) -> Result<bool, NotRecorded> {
         let (now, mut inner) = self.enter();
-        match inner.registrations.judge(name, &founding) {
+        match inner.registrations.check(name, &founding) {
             Verdict::Stands => return Ok(false),
             Verdict::Refused(standing) => return Err(NotRecorded::Stands(standing)),
             Verdict::Record => {}

@@ -8,22 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::dev::Server;
-use actix_web::web::{
-    ServiceConfig, {self},
-};
+use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
-use muster_common::tls::{
-    FileError, Renewing, {self},
-};
+use muster_common::tls::{self, FileError, Renewing};
 use muster_listener::{Limits, Outgoing, Site};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
 use crate::http;
 use crate::registry::Registry;
-use crate::store::{
-    StoreError, {self},
-};
+use crate::store::{self, StoreError};
 
 const LIMITS: Limits = Limits {
     // A renewal costs microseconds, and the second answers while the first waits for the sync of a founding.
@@ -146,7 +140,8 @@ impl Serving {
     /// directory, end a moment later or with the process.
     pub async fn run_until(self, asked: impl Future<Output = ()>) -> Result<(), StartError> {
         let handle = self.server.handle();
-        let (mut server, mut asked) = (pin!(self.server), pin!(asked));
+        let mut server = pin!(self.server);
+        let mut asked = pin!(asked);
         tokio::select! {
             ended = &mut server => return ended.map_err(system("the HTTP server")),
             () = keep(&self.registry, self.tick) => {}

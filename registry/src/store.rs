@@ -9,9 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{
-    ErrorKind, Write, {self},
-};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use muster_api::registry::Founding;
@@ -152,7 +150,8 @@ fn line(value: &impl Serialize) -> io::Result<String> {
 }
 
 fn parse<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
-    let (sum, json) = (line.get(..8)?, line.get(9..)?);
+    let sum = line.get(..8)?;
+    let json = line.get(9..)?;
     let sum_fits = sum == format!("{:08x}", crc32fast::hash(json)).as_bytes() && line.get(8) == Some(&b' ');
     if sum_fits { serde_json::from_slice(json).ok() } else { None }
 }

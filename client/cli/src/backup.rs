@@ -1,15 +1,11 @@
 //! `muster backup` and `muster restore`
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io;
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{
-    Command, {self},
-};
+use std::process::{self, Command};
 use std::time::UNIX_EPOCH;
 
 use clap::Args;
@@ -19,9 +15,7 @@ use muster_common::flags;
 
 use crate::child::Signals;
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Write a backup of the running cluster
 ///
@@ -68,7 +62,8 @@ impl Backup {
             Failure::new(Status::Failed, format!("cannot write a backup in {}: {error}", dir.display()))
         };
         // In a container, every run has the same process id.
-        let (now, mut signals) = (UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(), Signals::catch()?);
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let mut signals = Signals::catch()?;
         let partial = dir.join(format!(".muster-{now}-{}.partial", process::id()));
         let written = tokio::select! {
             written = client.backup(&partial) => written.map_err(|error| match error {

@@ -11,15 +11,13 @@ use std::time::Duration;
 use std::{fs, future, io};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
-use tokio::signal::unix::{
-    SignalKind, {self},
-};
+use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 
 /// The usual time between SIGTERM and SIGKILL.
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
 /// How often [`Running::stop`] looks for processes that are left.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The signals that ask this program to end.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
@@ -108,7 +106,7 @@ impl Running {
             if Instant::now() >= kill_at {
                 self.send(Signal::KILL);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -122,7 +120,8 @@ impl Running {
     /// The living processes of the command, parents first.
     fn descendants(&self) -> Vec<Pid> {
         let mut others = Vec::from_iter(processes().filter(|process| !self.unrelated.contains(&process.id)));
-        let (mut found, mut searched) = (vec![getpid()], 0);
+        let mut found = vec![getpid()];
+        let mut searched = 0;
         while let Some(&parent) = found.get(searched) {
             found.extend(others.extract_if(.., |process| process.parent == Some(parent)).map(|process| process.id));
             searched += 1;
@@ -143,7 +142,8 @@ struct Process {
 fn processes() -> impl Iterator<Item = Process> {
     let pid = |text: &str| Pid::from_raw(text.parse().ok()?);
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(move |entry| {
-        let (id, stat) = (pid(entry.file_name().to_str()?)?, fs::read(entry.path().join("stat")).ok()?);
+        let id = pid(entry.file_name().to_str()?)?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
         // The program's name comes before these fields, and may contain any character.
         let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));

@@ -5,9 +5,7 @@ use muster_client::Client;
 use muster_client::api::kv::Compacted;
 
 use crate::failure::Failure;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Drop the history before a revision
 ///

@@ -1,8 +1,6 @@
 //! `muster completions`
 
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 
 use clap::{Args, Command};
 use clap_complete::Shell;

@@ -5,9 +5,7 @@ use clap::{Args, ValueEnum};
 use muster_client::Client;
 
 use crate::failure::Failure;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Show or change the replicated configuration
 ///

@@ -101,7 +101,8 @@ pub(crate) fn identity(cert: &Option<PathBuf>, key: &Option<PathBuf>) -> Result<
 impl Connect {
     /// The credentials without the user.
     pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
-        let (ca, registry_token) = (self.ca.clone(), self.registry_token.clone());
+        let ca = self.ca.clone();
+        let registry_token = self.registry_token.clone();
         Ok(Credentials { ca, identity: identity(&self.cert, &self.cert_key)?, login: None, registry_token })
     }
 

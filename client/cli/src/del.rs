@@ -6,9 +6,7 @@ use muster_client::api::Key;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Delete a key, or all keys that start with a prefix
 ///

@@ -1,8 +1,6 @@
 //! The failure of a command: a short message for people, and an exit status for scripts.
 
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 

@@ -11,9 +11,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Read a key
 ///

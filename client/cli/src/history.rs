@@ -5,9 +5,7 @@ use muster_client::Client;
 use muster_client::api::Key;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 use crate::watch;
 
 /// List the changes of a key, newest first

@@ -12,9 +12,7 @@ use uuid::Uuid;
 
 use crate::connect::Connect;
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Manage the keys that encrypt the traffic between members
 ///
@@ -229,7 +227,8 @@ mod tests {
 
     #[test]
     fn a_change_that_would_split_the_members_is_refused() {
-        let (a, b) = (Key::new([1; 32]), Key::new([2; 32]));
+        let a = Key::new([1; 32]);
+        let b = Key::new([2; 32]);
         let name = |key: &Key| EntryName::Key(key.name());
         let names = BTreeMap::new();
         let allowed = |change: Change, before: &[KeyReport]| check(&change, before, &names).is_ok();

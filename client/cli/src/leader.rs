@@ -5,9 +5,7 @@ use muster_client::Client;
 
 use crate::failure::Failure;
 use crate::node;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Show the leader, or hand leadership over
 ///
@@ -47,7 +45,8 @@ impl Leader {
                 output::plain([leader.name, leader.id.to_string(), leader.http, leader.term.to_string()])?;
             }
             Format::Table => {
-                let (name, id) = (output::escaped(leader.name.as_bytes()), node::short(leader.id));
+                let name = output::escaped(leader.name.as_bytes());
+                let id = node::short(leader.id);
                 output::line(&format!("{name} ({id}) leads at {} in term {}", leader.http, leader.term))?;
             }
         }

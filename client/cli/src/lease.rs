@@ -8,9 +8,7 @@ use muster_client::api::lease::LeaseId;
 use muster_client::api::quantity::Span;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Grant, renew, show or revoke a lease
 ///
@@ -79,10 +77,8 @@ impl Lease {
                 }
                 let keys: String =
                     info.keys.iter().map(|key| format!("\n{}", output::escaped(key.as_bytes()))).collect();
-                let (left, count) = (
-                    output::ago(Duration::from_millis(info.remaining_ms)),
-                    output::count(info.keys.len(), "key", "keys"),
-                );
+                let left = output::ago(Duration::from_millis(info.remaining_ms));
+                let count = output::count(info.keys.len(), "key", "keys");
                 show(
                     format,
                     &info,

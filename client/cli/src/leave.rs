@@ -1,8 +1,6 @@
 //! `muster leave` and `muster remove`: removing a member for good.
 
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
@@ -13,12 +11,10 @@ use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
 use crate::node;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// How often `leave` checks whether the node has left.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Remove a running node from the cluster for good
 ///
@@ -78,7 +74,7 @@ impl Leave {
                 );
             }
             while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume.";

@@ -10,9 +10,7 @@ use muster_client::http::Entry;
 use muster_common::flags::count;
 
 use crate::failure::Failure;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// List keys and values, in byte order of the keys
 ///

@@ -10,9 +10,7 @@ use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
 
-use crate::child::{
-    GRACE, Running, Signals, {self},
-};
+use crate::child::{self, GRACE, Running, Signals};
 use crate::failure::{Failure, Status};
 
 /// Run a command while holding a lock
@@ -75,7 +73,8 @@ impl Lock {
         let mut command = child::command(&self.command);
         command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
         command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
-        let (mut running, grace) = (Running::start(&mut command)?, GRACE.min(self.ttl.0 / 4));
+        let mut running = Running::start(&mut command)?;
+        let grace = GRACE.min(self.ttl.0 / 4);
         let ended = tokio::select! {
             ended = running.wait(signals) => Some(ended?),
             () = lock.lost() => None,

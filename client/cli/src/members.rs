@@ -8,9 +8,7 @@ use muster_client::api::cluster::{Member, MemberState, Role};
 
 use crate::failure::Failure;
 use crate::node;
-use crate::output::{
-    Cell, Format, Tone, {self},
-};
+use crate::output::{self, Cell, Format, Tone};
 
 /// List the members as one node sees them
 ///
@@ -31,8 +29,10 @@ impl Members {
             Format::Json => output::json(&members)?,
             Format::Plain => {
                 for member in &members.members {
-                    let (state, role) = (node::state_text(member.state).to_owned(), node::role(member.role).to_owned());
-                    let (http, peer) = (member.http.clone(), member.peer.clone());
+                    let state = node::state_text(member.state).to_owned();
+                    let role = node::role(member.role).to_owned();
+                    let http = member.http.clone();
+                    let peer = member.peer.clone();
                     let trip = member.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.3}"));
                     let by: Vec<_> = member.suspected_by.iter().map(ToString::to_string).collect();
                     let by = if by.is_empty() { "-".to_owned() } else { by.join(",") };
@@ -51,7 +51,8 @@ impl Members {
                     let trip = member.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
                     let name = output::escaped(member.name.as_bytes());
                     let id = node::short(member.id);
-                    let (http, peer) = (member.http.as_str(), member.peer.as_str());
+                    let http = member.http.as_str();
+                    let peer = member.peer.as_str();
                     let state = suspicion(member, &members.members);
                     [name.into(), id.into(), state, role, http.into(), peer.into(), trip.into(), seen.into()]
                 };

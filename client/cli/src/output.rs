@@ -2,15 +2,13 @@
 //!
 //! Colours appear only on a terminal, and not if `NO_COLOR` is set.
 
-use std::io::{
-    IsTerminal, Write, {self},
-};
+use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use serde::Serialize;
 
 /// A table makes room for 60 characters at most, so that one long key does not widen every row.
-const LONGEST: usize = 60;
+const MAX_COLUMN_WIDTH: usize = 60;
 
 /// The format of results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -84,7 +82,7 @@ pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], firs
     let mut widths = heading.map(|cell| cell.chars().count());
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.text.chars().count().min(LONGEST));
+            *width = (*width).max(cell.text.chars().count().min(MAX_COLUMN_WIDTH));
         }
     }
     let colour = coloured(&io::stdout());
@@ -128,8 +126,8 @@ pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
 /// The start of a value, for a cell.
 pub(crate) fn cell(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(value);
-    let mut shown: String = text.chars().take(LONGEST).flat_map(printable).collect();
-    if text.chars().nth(LONGEST).is_some() {
+    let mut shown: String = text.chars().take(MAX_COLUMN_WIDTH).flat_map(printable).collect();
+    if text.chars().nth(MAX_COLUMN_WIDTH).is_some() {
         shown.push('…');
     }
     shown

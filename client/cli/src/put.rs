@@ -1,8 +1,6 @@
 //! `muster put`
 
-use std::io::{
-    IsTerminal, Read, Write, {self},
-};
+use std::io::{self, IsTerminal, Read, Write};
 
 use clap::Args;
 use muster_client::Client;
@@ -12,9 +10,7 @@ use muster_client::api::quantity::Span;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Write a key
 ///

@@ -5,9 +5,7 @@ use muster_client::Client;
 
 use crate::connect::Connect;
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Check whether one node or one registry is ready
 ///

@@ -10,9 +10,7 @@ use serde::Serialize;
 
 use crate::failure::{Failure, Status};
 use crate::node;
-use crate::output::{
-    Cell, Format, Tone, {self},
-};
+use crate::output::{self, Cell, Format, Tone};
 
 /// Show the nodes and the cluster that the registry knows
 ///
@@ -67,7 +65,8 @@ fn show(view: &View, name: &str, format: Format) -> Result<(), Failure> {
         Format::Plain => {
             for node in &view.nodes {
                 let cluster = node.cluster_id.map(|id| id.to_string()).unwrap_or_default();
-                let (name, id) = (node.name.clone(), node.id.to_string());
+                let name = node.name.clone();
+                let id = node.id.to_string();
                 output::plain([name, id, node.http.clone(), node.peer.clone(), cluster, node.age_ms.to_string()])?;
             }
         }
@@ -105,7 +104,8 @@ fn founded(view: &View, name: &str) -> String {
     };
     match view.cluster.as_ref() {
         Some(Cluster { founding: Some(founding), .. }) => {
-            let (id, founder) = (founding.cluster_id, node::short(founding.founder));
+            let id = founding.cluster_id;
+            let founder = node::short(founding.founder);
             format!("cluster `{name}` has the id {id} and was founded by {founder}; {nodes}")
         }
         Some(Cluster { seen, .. }) if seen.len() > 1 => {

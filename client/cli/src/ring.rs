@@ -1,9 +1,7 @@
 //! `muster ring`: the ring keyspace and its layout.
 
 use std::collections::BTreeSet;
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::time::Duration;
 
 use base64::Engine;
@@ -16,16 +14,10 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::node::{
-    Named, {self},
-};
-use crate::output::{
-    Cell, Format, Tone, {self},
-};
+use crate::node::{self, Named};
+use crate::output::{self, Cell, Format, Tone};
 use crate::put;
-use crate::survey::{
-    survey, {self},
-};
+use crate::survey::{self, survey};
 
 /// Use the ring keyspace, which is spread over all nodes, or show its layout
 ///
@@ -218,7 +210,9 @@ async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
         Format::Json => output::json(&layout)?,
         Format::Plain => {
             for node in layout.nodes {
-                let (id, slots, target) = (node.id.to_string(), node.slots.to_string(), node.target.to_string());
+                let id = node.id.to_string();
+                let slots = node.slots.to_string();
+                let target = node.target.to_string();
                 output::plain([node.name, id, state(node.alive).to_owned(), slots, target, node.zone])?;
             }
         }
@@ -262,7 +256,8 @@ fn row(node: &RingNode, all: usize) -> [Cell; 11] {
     };
     let tone = if node.alive { Tone::Good } else { Tone::Bad };
     let state = Cell::new(state(node.alive), tone);
-    let (id, slots) = (node::short(node.id), node.slots.to_string());
+    let id = node::short(node.id);
+    let slots = node.slots.to_string();
     let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escaped(node.zone.as_bytes()) };
     let [keys, repaired, hints, compared] = repair(node).map(Cell::from);
     [
@@ -324,7 +319,8 @@ pub(crate) fn small_zones(ring: &Layout) -> Option<String> {
 
 /// How long deletes are kept, and why.
 pub(crate) fn kept_deletes(kept: &KeptDeletes) -> String {
-    let (age, reason) = (output::ago(Duration::from_millis(kept.oldest_ms)), output::escaped(kept.reason.as_bytes()));
+    let age = output::ago(Duration::from_millis(kept.oldest_ms));
+    let reason = output::escaped(kept.reason.as_bytes());
     format!("deletes have been kept for {age}, because {reason}")
 }
 
@@ -355,7 +351,8 @@ impl Forget {
             Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
             Format::Plain => output::line(&id.to_string())?,
             Format::Table => {
-                let (name, id) = (output::escaped(name.as_bytes()), node::short(*id));
+                let name = output::escaped(name.as_bytes());
+                let id = node::short(*id);
                 output::line(&format!("{name} ({id}) is forgotten: the ring goes on without its data"))?;
                 if self.force && *slots > 0 {
                     let slots = output::count(*slots, "slot", "slots");
@@ -398,7 +395,8 @@ async fn owners(ring: &RingClient, key: String, format: Format) -> Result<(), Fa
 }
 
 async fn list(ring: &RingClient, prefix: &str, format: Format) -> Result<(), Failure> {
-    let (mut after, mut is_complete) = (None::<String>, true);
+    let mut after = None::<String>;
+    let mut is_complete = true;
     loop {
         let page = ring.keys(prefix, after.as_deref()).await?;
         is_complete &= page.complete;
@@ -482,7 +480,8 @@ fn show(entries: &[RingEntry], format: Format) -> io::Result<()> {
             output::table(["WRITE", "CONTENT TYPE", "VALUE"], &entries.iter().map(row).collect::<Vec<_>>(), true)?;
             match entries {
                 [first, _, ..] => {
-                    let (key, context) = (argument(&first.key), &first.context);
+                    let key = argument(&first.key);
+                    let context = &first.context;
                     output::line(&format!("To replace all of them: muster ring put {key} VALUE --context {context}"))
                 }
                 _ => Ok(()),
@@ -499,7 +498,8 @@ impl WriteOptions {
         }
         let done = write.await?;
         mention_siblings(key, done.siblings);
-        let (copies, owners) = (done.copies, done.owners);
+        let copies = done.copies;
+        let owners = done.owners;
         match format {
             Format::Json => output::json(&serde_json::json!({
                 "key": key, "siblings": done.siblings, "context": done.context, "copies": copies, "owners": owners,
@@ -517,7 +517,8 @@ impl WriteOptions {
 /// Says on standard error that a key has several values. The output has at most one of them.
 fn mention_siblings(key: &str, siblings: usize) {
     if siblings > 1 {
-        let (name, key) = (output::escaped(key.as_bytes()), argument(key));
+        let name = output::escaped(key.as_bytes());
+        let key = argument(key);
         let message = format!("{name} has {siblings} concurrent writes; to see all: muster ring get {key} --siblings");
         // If standard error is closed, there is no other place for the message.
         let _ = writeln!(io::stderr(), "muster: {message}");

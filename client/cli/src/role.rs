@@ -6,9 +6,7 @@ use muster_client::api::Key;
 use muster_client::api::users::{Access, Change, Permission, Scope, Space};
 
 use crate::failure::Failure;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 use crate::user::apply;
 
 /// List, add or change roles

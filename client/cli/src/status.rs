@@ -7,12 +7,8 @@ use muster_client::Client;
 use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
 
 use crate::failure::{Failure, Status as Exit};
-use crate::output::{
-    Cell, Format, Tone, {self},
-};
-use crate::survey::{
-    NodeView, current, survey, up_elsewhere, {self},
-};
+use crate::output::{self, Cell, Format, Tone};
+use crate::survey::{self, NodeView, current, survey, up_elsewhere};
 use crate::{node, ring};
 
 /// Show the state of the nodes: roles, revisions, lag, disks, and how many failures are tolerated
@@ -45,8 +41,10 @@ impl Status {
             Format::Json => output::json(&answered)?,
             Format::Plain => {
                 for status in answered {
-                    let (term, revision) = (status.term.to_string(), status.revision.to_string());
-                    let (role, id) = (node::role(role(status)).to_owned(), status.id.to_string());
+                    let term = status.term.to_string();
+                    let revision = status.revision.to_string();
+                    let role = node::role(role(status)).to_owned();
+                    let id = status.id.to_string();
                     output::plain([status.name.clone(), id, role, term, revision, status.applied_index.to_string()])?;
                 }
             }
@@ -64,7 +62,8 @@ fn answer<'a>(member: &Member, views: &'a [NodeView]) -> Option<&'a Remote> {
 fn unreachable(member: &Member, views: &[NodeView]) -> Failure {
     let view = views.iter().find(|view| view.address == member.http);
     let why = view.and_then(|view| view.status.as_ref().err()).map_or(String::new(), |why| format!(": {why}"));
-    let (name, address) = (output::escaped(member.name.as_bytes()), &member.http);
+    let name = output::escaped(member.name.as_bytes());
+    let address = &member.http;
     let hint = "If its address is not valid here, name one that is with --endpoint.";
     Failure::new(Exit::NoNode, format!("{name} ({address}) cannot be reached from here{why}\n{hint}"))
 }
@@ -120,7 +119,8 @@ fn failures(tolerated: u32) -> String {
 
 /// Tells how much the node has written to its disk since its start, compared with what clients wrote.
 fn written(disk: &Disk) -> String {
-    let (written, applied) = (disk.written_bytes, disk.applied_bytes);
+    let written = disk.written_bytes;
+    let applied = disk.applied_bytes;
     match applied {
         0 => output::size(written),
         _ => format!("{}, {:.1} times what clients wrote", output::size(written), written as f64 / applied as f64),

@@ -1,8 +1,6 @@
 //! `muster txn`
 
-use std::io::{
-    IsTerminal, Write, {self},
-};
+use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 use muster_client::Client;
@@ -11,9 +9,7 @@ use muster_client::api::txn::OperationResult;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Run a transaction, which is JSON on standard input
 ///
@@ -60,7 +56,8 @@ impl Txn {
 /// Plain text has only the keys that were read.
 fn lines(result: &OperationResult, format: Format) -> Vec<String> {
     let found = |item: &Item| {
-        let (key, value) = (output::escaped(item.key.as_bytes()), item.value.clone().unwrap_or_default().0);
+        let key = output::escaped(item.key.as_bytes());
+        let value = item.value.clone().unwrap_or_default().0;
         match format {
             Format::Plain => format!("{key}\t{}", output::escaped(&value)),
             Format::Table | Format::Json => format!("{key} = {}", output::cell(&value)),

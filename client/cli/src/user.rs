@@ -1,8 +1,6 @@
 //! `muster user` and `muster login`
 
-use std::io::{
-    IsTerminal, {self},
-};
+use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use muster_client::Client;
@@ -10,9 +8,7 @@ use muster_client::api::quantity::Span;
 use muster_client::api::users::Change;
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// List, add or change users
 ///

@@ -15,14 +15,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::connect::Connect;
 use crate::failure::{Failure, Status};
 use crate::node;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// 30 s: gossip usually declares a dead member failed within 6 s, and after 26 s at the latest.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// 100 ms between looks.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -62,7 +60,7 @@ enum Condition {
 impl Wait {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
-        let client = connect.client_within(LOOK)?;
+        let client = connect.client_within(POLL_TIMEOUT)?;
         let patience = connect.timeout_or(PATIENCE);
         let deadline = Instant::now() + patience;
         let mut last = Failure::new(Status::NoNode, "no node has answered");

@@ -12,13 +12,9 @@ use muster_client::api::Key;
 use muster_client::api::watch::{Event, EventKind};
 use tokio::io::AsyncWriteExt;
 
-use crate::child::{
-    GRACE, Running, Signals, {self},
-};
+use crate::child::{self, GRACE, Running, Signals};
 use crate::failure::Failure;
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// Print each change of a key or a prefix, or run a command for it
 ///
@@ -128,12 +124,15 @@ pub(crate) fn kind(event: &Event) -> &'static str {
 
 /// Prints an event on one line.
 pub(crate) fn show(event: &Event, format: Format) -> io::Result<()> {
-    let (revision, kind, key) = (event.revision(), kind(event), output::escaped(event.item.key.as_bytes()));
+    let revision = event.revision();
+    let kind = kind(event);
+    let key = output::escaped(event.item.key.as_bytes());
     let previous = event.previous.as_ref().and_then(|previous| previous.value.as_ref()).map(|value| &value.0[..]);
     match format {
         Format::Json => output::json(event),
         Format::Plain => {
-            let (value, previous) = (output::escaped(event.value().unwrap_or_default()), previous.map(output::escaped));
+            let value = output::escaped(event.value().unwrap_or_default());
+            let previous = previous.map(output::escaped);
             let cells = [revision.to_string(), kind.to_owned(), key, value].into_iter().chain(previous);
             output::line(&cells.collect::<Vec<_>>().join("\t"))
         }

@@ -343,7 +343,8 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
             "role": role, "priority": 0, "last_seen_ms": null})
     };
     let replica = |n: u128| serde_json::json!({"id": stand_in::id(n), "name": format!("n{n}"), "matched_index": 1, "lag": 0, "state": "alive"});
-    let (one, two) = (stand_in::id(1), stand_in::id(2));
+    let one = stand_in::id(1);
+    let two = stand_in::id(2);
     let answer = match request.path() {
         "/cluster/members" => serde_json::json!({"cluster_id": one, "local": one, "leader": one,
             "members": [member(1, "127.0.0.1:2", "n1", "leader"), member(2, http, name, "voter")]}),

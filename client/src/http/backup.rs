@@ -1,9 +1,7 @@
 //! Backups of the log keyspace.
 
 use std::fs::File;
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 

@@ -140,7 +140,8 @@ impl Builder {
         let first = self.endpoints.first().or(secure).map(String::as_str);
         let transport = Transport::new(self.settings.connect_timeout, &self.credentials, first)?;
         let checked = |urls: &[String]| urls.iter().map(|url| transport.endpoint(url)).collect::<Result<Vec<_>, _>>();
-        let (endpoints, registries) = (checked(&self.endpoints)?, checked(&self.registries)?);
+        let endpoints = checked(&self.endpoints)?;
+        let registries = checked(&self.registries)?;
         if endpoints.is_empty() && registries.is_empty() {
             let nothing = "neither an endpoint nor a registry is given; name a node's client port or a registry";
             return Err(Error::Invalid(nothing.to_owned()));

@@ -13,9 +13,7 @@ use super::error::{Error, Tried};
 use super::hedge::Budget;
 use super::moment::Moment;
 use super::owners::Owners;
-use super::retry::{
-    Next, {self},
-};
+use super::retry::{self, Next};
 use super::routes::{Aim, Endpoint, Routes};
 use super::seen::Seen;
 use super::session::Numbering;

@@ -25,7 +25,7 @@ pub(super) const REFRESH: Duration = Duration::from_secs(30);
 /// 1 s between searches while the leader's address is missing or no node answers.
 pub(super) const REFRESH_IN_NEED: Duration = Duration::from_secs(1);
 /// 1 s for a node to list its members, which it does from memory.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// New addresses are checked 32 at a time.
 const CHECKS: usize = 32;
 
@@ -109,7 +109,8 @@ impl Client {
         }
         let interval = if self.routes().misses_leader() { REFRESH_IN_NEED } else { REFRESH };
         if let Some(running) = self.shared.discovery.begin(interval) {
-            let (client, node) = (self.clone(), node.clone());
+            let client = self.clone();
+            let node = node.clone();
             tokio::spawn(async move {
                 client.look_at_members(&node).await;
                 drop(running);
@@ -134,7 +135,8 @@ impl Client {
 
     pub(super) async fn look_at_members(&self, node: &Endpoint) {
         let request = Request::get("/cluster/members".to_owned());
-        let answer = self.shared.transport.send(node, &request, Limits { begin: LOOK, end: LOOK }).await;
+        let answer =
+            self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT }).await;
         // A server without a cluster cannot list members, and that is no failure.
         let Some(answer) = answer.ok().filter(|answer| answer.status.is_success()) else { return };
         let Ok(members) = answer.json::<Members>(false) else { return };
@@ -160,7 +162,12 @@ impl Client {
             return Some((id, endpoint));
         }
         let request = Request::get("/livez".to_owned());
-        let answer = self.shared.transport.send(&endpoint, &request, Limits { begin: LOOK, end: LOOK }).await.ok()?;
+        let answer = self
+            .shared
+            .transport
+            .send(&endpoint, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT })
+            .await
+            .ok()?;
         (answer.id(header::NODE) == Some(id)).then_some((id, endpoint))
     }
 }
@@ -234,7 +241,8 @@ mod tests {
             )
         };
         let leader = leader.map_or("null".to_owned(), |n| format!(r#""{}""#, Uuid::from_u128(n)));
-        let (local, members) = (Uuid::from_u128(1), members.iter().map(member).collect::<Vec<_>>().join(","));
+        let local = Uuid::from_u128(1);
+        let members = members.iter().map(member).collect::<Vec<_>>().join(",");
         answer(200, 1, &format!(r#"{{"cluster_id":null,"local":"{local}","leader":{leader},"members":[{members}]}}"#))
     }
 
@@ -256,7 +264,8 @@ mod tests {
     async fn a_node_that_is_cut_off_makes_no_address_forgotten() {
         let two = StandIn::start(|_| answer(200, 2, "{}")).await;
         let three = StandIn::start(|_| answer(200, 3, "{}")).await;
-        let (two, three) = (two.address.as_str(), three.address.as_str());
+        let two = two.address.as_str();
+        let three = three.address.as_str();
         let known = known_after(vec![
             list(Some(2), &[(2, two, "alive"), (3, three, "alive")]),
             list(None, &[(2, two, "failed"), (3, three, "failed")]),

@@ -6,9 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::retry::{
-    Next, {self},
-};
+use super::retry::{self, Next};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 

@@ -116,7 +116,8 @@ impl Client {
 
     /// Pauses the nodes that were asked before the one that has answered.
     fn leave_the_silent(&self, asked: &[Endpoint], answered: &Endpoint) {
-        let (mut routes, now) = (self.routes(), Instant::now());
+        let mut routes = self.routes();
+        let now = Instant::now();
         // Nodes that were asked later had less time.
         for silent in asked.iter().take_while(|node| *node != answered) {
             routes.failed(silent, now, rand::random());

@@ -97,7 +97,8 @@ impl List {
         let target = self.freshness.query(target, &self.client);
         let request = Request { waits: true, ..Request::get(target.into_string()) };
         let answer = self.client.call(&request, self.freshness.aim(), self.timeout).await?;
-        let (read, has_history) = (ReadInfo::of(&answer), answer.text(header::OLDEST_REVISION).is_some());
+        let read = ReadInfo::of(&answer);
+        let has_history = answer.text(header::OLDEST_REVISION).is_some();
         let page: Page = answer.into_json()?;
         self.client.saw(Some(page.revision));
         if has_history {

@@ -105,7 +105,9 @@ impl Locking {
     ///
     /// If the future is dropped instead, a task leaves the queue. A program that exits does not wait for that task.
     pub async fn unless<T>(self, cancel: impl Future<Output = T>) -> Result<Result<Lock, T>, Error> {
-        let (path, until, mut cancel) = (path(&self.name)?, Instant::now() + self.wait, pin!(cancel));
+        let path = path(&self.name)?;
+        let until = Instant::now() + self.wait;
+        let mut cancel = pin!(cancel);
         let mut lease = tokio::select! {
             lease = self.client.lease(self.ttl) => lease?,
             cancelled = &mut cancel => return Ok(Err(cancelled)),

@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use muster_ring_core::{HashRange, layout};
 
 use super::client::Client;
-use super::discovery::{Discovery, LOOK, REFRESH, REFRESH_IN_NEED};
+use super::discovery::{Discovery, MEMBERS_TIMEOUT, REFRESH, REFRESH_IN_NEED};
 use super::routes::{Aim, Endpoint};
 use super::transport::{Answer, Limits, Request};
 use crate::api::header;
@@ -53,7 +53,8 @@ impl Client {
         // A cluster that was founded anew may have the same version.
         let interval = if version == owners.table().version { 10 * REFRESH } else { REFRESH_IN_NEED };
         if let Some(running) = owners.search.begin(interval) {
-            let (client, node) = (self.clone(), Endpoint::from(answer.endpoint.as_str()));
+            let client = self.clone();
+            let node = Endpoint::from(answer.endpoint.as_str());
             tokio::spawn(async move {
                 client.fetch_owners(&node).await;
                 drop(running);
@@ -63,7 +64,7 @@ impl Client {
 
     async fn fetch_owners(&self, node: &Endpoint) {
         let request = Request::get("/cluster/ring?show=slots".to_owned());
-        let answer = self.shared.transport.send(node, &request, Limits { begin: LOOK, end: REFRESH }).await;
+        let answer = self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: REFRESH }).await;
         let Some(table) = answer.ok().and_then(|answer| answer.json::<SlotTable>(false).ok()) else { return };
         let misses_address = table.nodes.iter().any(|id| !self.routes().knows(*id));
         *self.shared.owners.table() = table;
@@ -102,7 +103,8 @@ mod tests {
     #[tokio::test]
     async fn an_owner_that_fails_is_asked_once() {
         for failure in [Action::BreakOff, error(503, "too_few_copies", r#""not_applied""#)] {
-            let (other, owner) = (node().await, StandIn::start(move |_| failure.clone()).await);
+            let other = node().await;
+            let owner = StandIn::start(move |_| failure.clone()).await;
             let client = Client::builder().endpoint(&other.address).discovery(false).build().unwrap();
             // All stand-ins answer with this id, so the owner has to be the first address.
             let id = Uuid::from_u128(1);

@@ -11,7 +11,7 @@ use crate::api::{ErrorCode, Outcome};
 /// The first pause. It is shorter than an election.
 const FIRST: Duration = Duration::from_millis(10);
 /// The longest pause. It is short compared to the deadline of a call, and long compared to an answer.
-const LONGEST: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// The retries after an answer about a full or broken disk. Meanwhile, another node may take over.
 const DISK_RETRIES: u32 = 3;
 
@@ -70,7 +70,7 @@ pub(super) fn refuses_session(error: &Error) -> bool {
 /// Returns how long to wait before attempt number `attempt + 1`: twice as long each time. `chance` (0 to 1) spreads
 /// clients that failed together. The server may ask for a longer wait, up to `patience`.
 pub(super) fn pause(attempt: u32, chance: f64, asked: Option<Duration>, patience: Duration) -> Duration {
-    let ceiling = FIRST.saturating_mul(1 << attempt.min(10)).min(LONGEST);
+    let ceiling = FIRST.saturating_mul(1 << attempt.min(10)).min(MAX_PAUSE);
     ceiling.mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0).max(asked.unwrap_or_default().min(patience))
 }
 
@@ -110,7 +110,7 @@ mod tests {
         let patience = Duration::from_secs(1);
         assert_eq!(pause(0, 1.0, None, patience), FIRST);
         assert_eq!(pause(0, 0.0, None, patience), FIRST / 2);
-        assert_eq!(pause(u32::MAX, 1.0, None, patience), LONGEST);
+        assert_eq!(pause(u32::MAX, 1.0, None, patience), MAX_PAUSE);
         assert_eq!(pause(0, 1.0, Some(Duration::from_secs(3600)), patience), patience);
     }
 }

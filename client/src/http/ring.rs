@@ -237,7 +237,9 @@ impl RingGet {
     /// # }
     /// ```
     pub async fn resolve(self, merge: impl FnOnce(Vec<RingEntry>) -> Option<Vec<u8>>) -> Result<RingEntry, Error> {
-        let (ring, consistency, timeout) = (self.client.ring(), self.consistency, self.timeout);
+        let ring = self.client.ring();
+        let consistency = self.consistency;
+        let timeout = self.timeout;
         let mut siblings = self.siblings().await?;
         if siblings.len() == 1 {
             return Ok(siblings.remove(0));
@@ -313,7 +315,8 @@ impl RingWrite {
             add_query(target, "consistency", consistency);
         }
         self.write.header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
-        let (client, timeout) = (self.write.client.clone(), self.write.timeout);
+        let client = self.write.client.clone();
+        let timeout = self.write.timeout;
         let request = Request { repeatable: true, says_age: true, ..self.write.into_request()? };
         let answer = client.call_owner(&self.key, &request, timeout).await?;
         let copies = answer.text(header::COPIES).and_then(|copies| copies.split_once('/'));

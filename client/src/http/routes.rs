@@ -19,7 +19,7 @@ const MAX_ENDPOINTS: usize = 1024;
 /// The first pause after a failure: about the duration of an election.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The longest pause, and so the longest time until a node is used again after its return.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// The node that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -176,7 +176,7 @@ impl Routes {
             self.leader = None;
         }
         let known = &mut self.known[index];
-        let pause = FIRST_PAUSE.saturating_mul(1 << known.failures.min(16)).min(LONGEST_PAUSE);
+        let pause = FIRST_PAUSE.saturating_mul(1 << known.failures.min(16)).min(MAX_PAUSE);
         known.is_suspect = true;
         known.failures = known.failures.saturating_add(1);
         known.until = Some(now + pause.mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0));
@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn reads_stay_with_a_node_while_it_answers() {
-        let (mut routes, now) = (three(), Instant::now());
+        let mut routes = three();
+        let now = Instant::now();
         assert_eq!(routes.pick(Aim::Any, now), Some(at(1)));
         routes.failed(&at(1), now, 1.0);
         assert_eq!(routes.pick(Aim::Any, now), Some(at(2)));
@@ -245,13 +246,14 @@ mod tests {
 
     #[test]
     fn pauses_double_and_end_with_an_answer() {
-        let (mut routes, now) = (Routes::new([at(1), at(2)], 0), Instant::now());
+        let mut routes = Routes::new([at(1), at(2)], 0);
+        let now = Instant::now();
         for _ in 0..40 {
             routes.failed(&at(1), now, 1.0);
         }
         routes.failed(&at(2), now, 1.0);
         assert_eq!(routes.pick(Aim::Any, now), Some(at(2)), "its pause ends first");
-        assert_eq!(routes.known[0].until, Some(now + LONGEST_PAUSE));
+        assert_eq!(routes.known[0].until, Some(now + MAX_PAUSE));
         assert_eq!(routes.known[1].until, Some(now + FIRST_PAUSE));
         routes.answered(&at(1), Aim::Any, None, None);
         assert_eq!(routes.pick(Aim::Any, now), Some(at(1)));
@@ -259,7 +261,8 @@ mod tests {
 
     #[test]
     fn writes_follow_the_leader_while_it_answers() {
-        let (mut routes, now) = (three(), Instant::now());
+        let mut routes = three();
+        let now = Instant::now();
         let id = Uuid::from_u128(3);
         routes.answered(&at(1), Aim::Leader, None, Some(id));
         assert!(routes.misses_leader());
@@ -274,9 +277,12 @@ mod tests {
 
     #[test]
     fn a_failed_owner_is_passed_over_until_it_is_listed_again() {
-        let (mut routes, now) = (three(), Instant::now());
-        let (id, later) = (Uuid::from_u128, now + LONGEST_PAUSE);
-        let (aim, listed) = (Aim::Owners([9, 3, 2].map(|node| Some(id(node)))), [(id(2), at(2)), (id(3), at(3))]);
+        let mut routes = three();
+        let now = Instant::now();
+        let id = Uuid::from_u128;
+        let later = now + MAX_PAUSE;
+        let aim = Aim::Owners([9, 3, 2].map(|node| Some(id(node))));
+        let listed = [(id(2), at(2)), (id(3), at(3))];
         routes.take_over(&listed, None, true);
         assert_eq!(routes.pick(aim, now), Some(at(3)), "the first owner has no address");
         assert_eq!(routes.pick_another(aim, now, &[at(3)]), Some(at(2)));
@@ -290,7 +296,8 @@ mod tests {
 
     #[test]
     fn a_hedge_prefers_the_leader_and_asks_no_node_twice() {
-        let (mut routes, now) = (three(), Instant::now());
+        let mut routes = three();
+        let now = Instant::now();
         let id = Uuid::from_u128(3);
         routes.take_over(&[(id, at(3))], Some(id), false);
         assert_eq!(routes.pick_another(Aim::Leader, now, &[at(1)]), Some(at(3)));

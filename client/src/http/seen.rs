@@ -41,7 +41,8 @@ impl Client {
         if seen == 0 || self.shared.seen.doubted.swap(true, Ordering::Acquire) {
             return;
         }
-        let (client, node) = (self.clone(), node.clone());
+        let client = self.clone();
+        let node = node.clone();
         tokio::spawn(async move {
             let confirmed = Request::get("/kv?limit=1&keys_only=true&consistency=linearizable".to_owned());
             let request = Request { waits: true, ..confirmed };

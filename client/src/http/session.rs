@@ -63,7 +63,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_refused_session_is_replaced_after_a_minute() {
         let numbering = Numbering::default();
-        let (first, second) = (numbering.begin().unwrap().id(), numbering.begin().unwrap().id());
+        let first = numbering.begin().unwrap().id();
+        let second = numbering.begin().unwrap().id();
         assert_eq!((first.session, first.number, second.number), (second.session, 1, 2));
         numbering.refused();
         assert!(numbering.begin().is_none());

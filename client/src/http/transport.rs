@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use muster_common::tls::{
-    FileError, Renewing, {self},
-};
+use muster_common::tls::{self, FileError, Renewing};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -21,7 +19,7 @@ use super::target::add_query;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
 
 /// The longest `timeout` that a node accepts.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// 64 MiB: four times the largest value that a node can be set to accept.
 const MAX_ANSWER: usize = 64 << 20;
@@ -198,7 +196,7 @@ impl Transport {
         url.push_str(&request.target);
         if request.waits {
             // The node gives up earlier than the client, because only the node knows the outcome.
-            let wait = (limits.begin - time_to_answer(limits.begin)).min(LONGEST_WAIT);
+            let wait = (limits.begin - time_to_answer(limits.begin)).min(MAX_WAIT);
             add_query(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
         let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
@@ -217,7 +215,8 @@ impl Transport {
             }
             Err(_) => return Err(Lost { unsent: false, reason: "no answer in time".to_owned() }),
         };
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let mut answer = Answer { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), rest: None };
         if request.streams && status.is_success() {
             answer.rest = Some(Box::new(response));

@@ -197,7 +197,8 @@ impl Source {
                 Ok(mut answer) => match answer.rest.take().filter(|_| answer.is_from_node()) {
                     Some(response) => {
                         self.has_connected = true;
-                        let (endpoint, buffer) = (answer.endpoint, BytesMut::new());
+                        let endpoint = answer.endpoint;
+                        let buffer = BytesMut::new();
                         return Ok(Connection {
                             endpoint,
                             response,

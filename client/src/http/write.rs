@@ -23,9 +23,7 @@ use super::transport::{Answer, Request};
 use crate::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
-use crate::api::txn::{
-    TxnAnswer, {self},
-};
+use crate::api::txn::{self, TxnAnswer};
 use crate::api::{Key, Outcome, header, session};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
@@ -105,7 +103,8 @@ impl Write {
 }
 
 fn request(method: &Method, target: &str, body: &Bytes) -> Request {
-    let (method, body) = (method.clone(), body.clone());
+    let method = method.clone();
+    let body = body.clone();
     Request { method, body, writes: true, waits: true, ..Request::get(target.to_owned()) }
 }
 
@@ -254,7 +253,8 @@ impl IntoFuture for Txn {
             if !self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
                 return write.send().await?.json(true);
             }
-            let (client, timeout) = (write.client.clone(), write.timeout);
+            let client = write.client.clone();
+            let timeout = write.timeout;
             client.call(&Request { writes: false, ..write.into_request()? }, Aim::Leader, timeout).await?.into_json()
         })
     }

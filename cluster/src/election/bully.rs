@@ -40,7 +40,7 @@ impl Election {
         let stance = match self.leader {
             Some(leader) => Stance::Follows { leader, term: self.term },
             None if self.electorate.reaches_majority() => Stance::Contends,
-            None => Stance::Aside,
+            None => Stance::WaitPermit,
         };
         let message = Message::Answer { round, term: self.term, rank: self.rank, stance };
         self.push(Output::Send { to: asker.id, message });
@@ -76,15 +76,15 @@ impl Election {
         // A peer may still follow the dead leader, or this node from before it stopped leading.
         let dead = self.death.map(|death| death.id);
         let stance = match stance {
-            Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::Aside,
-            other @ (Stance::Follows { .. } | Stance::Contends | Stance::Aside) => other,
+            Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::WaitPermit,
+            other @ (Stance::Follows { .. } | Stance::Contends | Stance::WaitPermit) => other,
         };
         answers.insert(rank.id, stance);
         match stance {
             Stance::Contends if rank > self.rank => self.defer(now, Next::Campaign),
             // The peer follows a leader that this node has not heard from yet.
             Stance::Follows { term, .. } if term > self.term => self.defer(now, Next::Ask),
-            Stance::Contends | Stance::Aside | Stance::Follows { .. } => self.decide_if_all_answered(now),
+            Stance::Contends | Stance::WaitPermit | Stance::Follows { .. } => self.decide_if_all_answered(now),
         }
     }
 

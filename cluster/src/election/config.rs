@@ -41,7 +41,8 @@ impl Config {
 
     /// Checks that elections can succeed with these settings.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let (heartbeat, lease) = (self.heartbeat, self.lease);
+        let heartbeat = self.heartbeat;
+        let lease = self.lease;
         if heartbeat.is_zero() {
             return Err(ConfigError::NoHeartbeat);
         }

@@ -39,7 +39,7 @@ pub enum Stance {
     /// It has no leader and will campaign itself. The asker waits for it if it ranks higher.
     Contends,
     /// It has no leader but will not campaign, for example because it cannot reach a majority.
-    Aside,
+    WaitPermit,
     /// It follows a leader, which may be itself.
     Follows {
         /// The leader.
@@ -140,7 +140,7 @@ impl Message {
                 out.extend(round.to_le_bytes());
                 match stance {
                     Stance::Contends => out.push(CONTENDS),
-                    Stance::Aside => out.push(ASIDE),
+                    Stance::WaitPermit => out.push(ASIDE),
                     Stance::Follows { leader, term } => {
                         out.push(FOLLOWS);
                         out.extend(leader.as_bytes());
@@ -209,7 +209,7 @@ impl Reader<'_> {
     fn stance(&mut self) -> Result<Stance, DecodeError> {
         match self.byte()? {
             CONTENDS => Ok(Stance::Contends),
-            ASIDE => Ok(Stance::Aside),
+            ASIDE => Ok(Stance::WaitPermit),
             FOLLOWS => Ok(Stance::Follows { leader: Uuid::from_bytes(self.take()?), term: self.term()? }),
             other => Err(DecodeError::UnknownStance(other)),
         }
@@ -233,7 +233,7 @@ mod tests {
     fn messages() -> impl Strategy<Value = Message> {
         let stances = prop_oneof![
             Just(Stance::Contends),
-            Just(Stance::Aside),
+            Just(Stance::WaitPermit),
             (any::<u128>(), 0..=MAX_TERM)
                 .prop_map(|(leader, term)| Stance::Follows { leader: Uuid::from_u128(leader), term }),
         ];

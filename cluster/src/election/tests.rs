@@ -127,7 +127,7 @@ fn a_node_does_not_defer_to_a_peer_that_stands_aside() {
     let mut election = started(1, 2);
     let now = tick(&mut election);
     let round = round(&outputs(&mut election));
-    let answer = Message::Answer { round, term: 0, rank: Rank::of_id(id(2)), stance: Stance::Aside };
+    let answer = Message::Answer { round, term: 0, rank: Rank::of_id(id(2)), stance: Stance::WaitPermit };
     hear(&mut election, now, 2, answer);
     assert_eq!(outputs(&mut election), [Output::Campaign]);
 }

@@ -145,7 +145,9 @@ fn unbase64(text: &str, into: &mut [u8; KEY_LEN]) -> bool {
     if text.len() != 43 {
         return false;
     }
-    let (mut bits, mut count, mut at) = (0_u32, 0, 0);
+    let mut bits = 0_u32;
+    let mut count = 0;
+    let mut at = 0;
     for character in text.bytes() {
         let Some(sextet) = ALPHABET.iter().position(|known| *known == character) else { return false };
         bits = bits << 6 | u32::try_from(sextet).unwrap_or_default();

@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn the_debug_output_is_only_the_name() {
-        let (a, b) = (Key::new([1; 32]), Key::new([2; 32]));
+        let a = Key::new([1; 32]);
+        let b = Key::new([2; 32]);
         assert_ne!(a.name(), b.name());
         assert_eq!(a, Key::new([1; 32]));
         assert_eq!(KeyName::parse(&a.name().to_string()), Some(a.name()));

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn encryption_and_new_keys_are_introduced_in_the_same_steps() {
-        let (a, b) = (key(1), key(2));
+        let a = key(1);
+        let b = key(2);
         let mut ring = Keyring::default();
         assert!(ring.is_open() && ring.takes_plain() && ring.sealing().is_none());
         let mut expect = |change: Change, sealing: Option<&Key>, plain: bool, keys: usize| {
@@ -224,7 +225,8 @@ mod tests {
     #[test]
     fn invalid_changes_are_refused() {
         let ring = Keyring::sealed(key(1));
-        let (first, other) = (EntryName::Key(key(1).name()), EntryName::Key(key(2).name()));
+        let first = EntryName::Key(key(1).name());
+        let other = EntryName::Key(key(2).name());
         assert_eq!(ring.after(&Change::Use(other)), Err(ChangeError::Unknown(other)));
         assert_eq!(ring.after(&Change::Remove(first)), Err(ChangeError::InUse(first)));
         assert_eq!(ring.after(&Change::Remove(other)), Ok(ring.clone()));

@@ -15,14 +15,10 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::counters::Counters;
-use super::exchange::{
-    Incoming, OUTGOING, {self},
-};
+use super::exchange::{self, Incoming, OUTGOING};
 use super::key_request::KeyService;
 use super::options::Limits;
-use super::sealed::{
-    Channel, HandshakeError, Responder, {self},
-};
+use super::sealed::{self, Channel, HandshakeError, Responder};
 use super::stream::{PeerStream, Revocation, prepare};
 use crate::keyring::EntryName;
 use crate::swim::StreamId;

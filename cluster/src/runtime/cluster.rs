@@ -12,31 +12,23 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::accept::{
-    Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE, {self},
-};
+use super::accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE};
 use super::clock::Clock;
 use super::counters::{Counters, Metrics};
 use super::dial::{Dialler, OpenError, Peer};
-use super::driver::{
-    Command, Driver, INCOMING, Pending, STAMPS, {self},
-};
+use super::driver::{self, Command, Driver, INCOMING, Pending, STAMPS};
 use super::key_request::KeyService;
 use super::keys::SharedKeyring;
 use super::options::Options;
 use super::reporter::Reporter;
-use super::seeds::{
-    BadSeed, Resolver, {self},
-};
+use super::seeds::{self, BadSeed, Resolver};
 use super::stream::PeerStream;
 use crate::keyring::Keyring;
 use crate::swim::wire::StreamKind;
 use crate::swim::{ConfigError, Event, Identity, Input, Member, Refused, Report, State, Stats, Swim};
 use crate::time::Mono;
 use crate::world::net::{TcpListener, UdpSocket};
-use crate::world::{
-    spawn_blocking, {self},
-};
+use crate::world::{self, spawn_blocking};
 
 /// Requests of handles that wait for the driver. If the queue is full, the handle waits.
 const COMMANDS: usize = 256;
@@ -164,8 +156,8 @@ impl Cluster {
         let Options { config, id, boot, address, metadata, seeds: mut names, keys, key_store, mut stamps, limits } =
             options;
         let keys = Arc::new(SharedKeyring::new(keys, key_store));
-        let (udp_address, tcp_address) =
-            (udp.local_addr().map_err(StartError::Socket)?, tcp.local_addr().map_err(StartError::Socket)?);
+        let udp_address = udp.local_addr().map_err(StartError::Socket)?;
+        let tcp_address = tcp.local_addr().map_err(StartError::Socket)?;
         if udp_address.port() != tcp_address.port() {
             return Err(StartError::Ports { udp: udp_address, tcp: tcp_address });
         }
@@ -182,7 +174,8 @@ impl Cluster {
 
         let clock = Clock::start();
         let parameters = config.parameters;
-        let (exchange_timeout, seed_interval) = (parameters.exchange_timeout, parameters.seed_interval / 4);
+        let exchange_timeout = parameters.exchange_timeout;
+        let seed_interval = parameters.seed_interval / 4;
         let identity = Identity { id, boot, address, metadata, last_stamp };
         let swim = Swim::new(config, identity, world::random(), clock.now())?;
         let counters = Arc::new(Counters::default());

@@ -11,9 +11,7 @@ use uuid::Uuid;
 
 use super::counters::Counters;
 use super::keys::SharedKeyring;
-use super::sealed::{
-    Channel, {self},
-};
+use super::sealed::{self, Channel};
 use super::stream::{PeerStream, prepare};
 use crate::keyring::{EntryName, Key};
 use crate::swim::wire::{Answer, ClusterHash, Preface, PrefaceError, Refusal, StreamKind};

@@ -18,9 +18,7 @@ use super::clock::Clock;
 use super::cluster::View;
 use super::counters::Counters;
 use super::dial::Dialler;
-use super::exchange::{
-    Incoming, OUTGOING, Outgoing, {self},
-};
+use super::exchange::{self, Incoming, OUTGOING, Outgoing};
 use super::reporter::Reporter;
 use super::stamp::StampStore;
 use crate::keyring::Keyring;
@@ -355,8 +353,10 @@ impl Driver {
         // The channel is empty, so this succeeds.
         let _ = frames.try_send(Outgoing { frame, last: false });
         self.pending.streams.insert(stream, frames);
-        let (dialler, limit) = (self.dialler.clone(), self.exchange_timeout);
-        let (driver, counters) = (self.incoming_sender.clone(), Arc::clone(&self.counters));
+        let dialler = self.dialler.clone();
+        let limit = self.exchange_timeout;
+        let driver = self.incoming_sender.clone();
+        let counters = Arc::clone(&self.counters);
         self.tasks.spawn(async move {
             match dialler.open(to, target, kind).await {
                 Ok(peer) => {

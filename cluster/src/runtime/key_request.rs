@@ -171,7 +171,8 @@ impl KeyService {
             while asking.len() < AT_ONCE
                 && let Some((member, address)) = others.next()
             {
-                let (this, request) = (self.clone(), request.clone());
+                let this = self.clone();
+                let request = request.clone();
                 asking.spawn(async move {
                     let asked = timeout(MEMBER_TIMEOUT, this.ask_member(member, address, &request)).await;
                     asked
@@ -307,7 +308,8 @@ pub(crate) fn fuzz(data: &[u8]) {
         assert_eq!(again.len(), reports.len());
         for (again, report) in again.iter().zip(&reports) {
             assert_eq!((again.member, &again.ring), (report.member, &report.ring));
-            let (again, said) = (again.failure.as_deref(), report.failure.as_deref());
+            let again = again.failure.as_deref();
+            let said = report.failure.as_deref();
             assert!(again == said || said.is_some_and(|said| said.starts_with(again.unwrap_or_default())));
         }
     }

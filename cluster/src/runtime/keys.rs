@@ -1,11 +1,7 @@
 //! The keys of a running member, and the file that stores them.
 
-use std::fs::{
-    File, OpenOptions, {self},
-};
-use std::io::{
-    Write, {self},
-};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -140,7 +136,8 @@ impl SharedKeyring {
     /// Saves the changed keyring, then uses it. Streams that use a removed key end. If the caller stops waiting, the
     /// change is still completed.
     pub(super) async fn change(self: &Arc<Self>, change: &Change) -> Result<Keyring, ChangeKeysError> {
-        let (keys, change) = (Arc::clone(self), change.clone());
+        let keys = Arc::clone(self);
+        let change = change.clone();
         spawn_blocking(move || keys.change_now(&change)).await.map_err(io::Error::other)?
     }
 
@@ -209,10 +206,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_removed_key_ends_its_streams() {
-        let (a, b) = (Key::new([1; 32]), Key::new([2; 32]));
+        let a = Key::new([1; 32]);
+        let b = Key::new([2; 32]);
         let keys = Arc::new(SharedKeyring::new(Keyring::sealed(a.clone()), None));
         keys.change(&Change::Add(Entry::Key(b.clone()))).await.unwrap();
-        let (a, b) = (EntryName::Key(a.name()), EntryName::Key(b.name()));
+        let a = EntryName::Key(a.name());
+        let b = EntryName::Key(b.name());
         let streams = [keys.register(a), keys.register(b)];
         keys.change(&Change::Use(b)).await.unwrap();
         assert!(streams.iter().all(|stream| !stream.is_revoked()));

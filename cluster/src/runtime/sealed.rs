@@ -16,9 +16,7 @@
 //!
 //! In a cluster without keys, streams of protocol version 3 have the same records with checksums, see `guard`.
 
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -116,7 +114,8 @@ pub(super) struct Responder {
 impl Responder {
     /// Reads the name of the key from the first message.
     pub(super) fn key_name(first: &[u8; FIRST], cluster: ClusterHash) -> Result<KeyName, HandshakeError> {
-        let (mut theirs, mut name) = ([0; 8], [0; KeyName::LEN]);
+        let mut theirs = [0; 8];
+        let mut name = [0; KeyName::LEN];
         theirs.copy_from_slice(&first[8..16]);
         name.copy_from_slice(&first[16..HEAD]);
         if first[..4] != MAGIC || first[4] != FORMAT || first[5..8] != [0; 3] {

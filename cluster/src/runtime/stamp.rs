@@ -4,12 +4,8 @@
 //! state of the membership has to survive a restart. A program with a database can implement [`StampStore`]; others use
 //! [`StampFile`].
 
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Write, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::swim::Stamp;

@@ -3,9 +3,7 @@
 //! If the cluster has keys, `sealed` encrypts the bytes, and the stream ends when its key is removed. Otherwise each
 //! record has a checksum.
 
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};

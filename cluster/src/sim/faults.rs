@@ -90,7 +90,8 @@ impl<W: Watch> Sim<W> {
         let all = self.len();
         let up = self.up();
         let down: Vec<usize> = (0..all).filter(|host| !self.host(*host).is_up()).collect();
-        let (up, down) = (up.choose(chance).copied(), down.choose(chance).copied());
+        let up = up.choose(chance).copied();
+        let down = down.choose(chance).copied();
         match fault {
             Fault::Loss => self.network.loss = chance.random_range(0.05..0.4),
             Fault::Disorder => {
@@ -156,7 +157,8 @@ impl<W: Watch> Sim<W> {
 
     fn some_pairs(&mut self, chance: &mut Xoshiro256PlusPlus, mut cut: impl FnMut(&mut super::Network, usize, usize)) {
         for _ in 0..chance.random_range(1..=self.len()) {
-            let (a, b) = (chance.random_range(0..self.len()), chance.random_range(0..self.len()));
+            let a = chance.random_range(0..self.len());
+            let b = chance.random_range(0..self.len());
             if a != b {
                 cut(&mut self.network, a, b);
             }

@@ -215,14 +215,19 @@ impl<W: Watch> Sim<W> {
                 let boot = self.rng.random();
                 let place = &mut self.hosts[*host];
                 place.previous_disk = std::mem::replace(&mut place.disk, stamp);
-                let (id, address, metadata) = (place.id, place.address, place.metadata.clone());
+                let id = place.id;
+                let address = place.address;
+                let metadata = place.metadata.clone();
                 Identity { id, boot, address, metadata, last_stamp: stamp }
             })
             .collect();
         let all = KnownMembers::new(&identities);
         for (host, identity) in hosts.into_iter().zip(identities) {
-            let (id, boot, stamp) = (identity.id, identity.boot, identity.last_stamp);
-            let (seed, now) = (self.rng.random(), self.now(host));
+            let id = identity.id;
+            let boot = identity.boot;
+            let stamp = identity.last_stamp;
+            let seed = self.rng.random();
+            let now = self.now(host);
             self.put_in(host, boot, Swim::with_known_members(self.config(), identity, seed, now, &all));
             self.watch.note(self.time(), &Observation::Persisted { host, id, stamp });
             // This also schedules its first timer.
@@ -233,10 +238,13 @@ impl<W: Watch> Sim<W> {
 
     /// Creates the process of a host. Its first outputs are performed with the next input.
     fn create(&mut self, host: usize) {
-        let (seed, boot) = (self.rng.random(), self.rng.random());
+        let seed = self.rng.random();
+        let boot = self.rng.random();
         let now = self.now(host);
         let place = &self.hosts[host];
-        let (id, address, metadata) = (place.id, place.address, place.metadata.clone());
+        let id = place.id;
+        let address = place.address;
+        let metadata = place.metadata.clone();
         let identity = Identity { id, boot, address, metadata, last_stamp: place.disk };
         self.put_in(host, boot, Swim::new(self.config(), identity, seed, now));
     }

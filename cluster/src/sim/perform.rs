@@ -223,7 +223,8 @@ impl<W: Watch> Sim<W> {
             self.watch.note(self.time(), &Observation::Lost { host: dialler.host });
             return;
         }
-        let (theirs, ours) = (&self.hosts[dialler.host].keys, &self.hosts[other].keys);
+        let theirs = &self.hosts[dialler.host].keys;
+        let ours = &self.hosts[other].keys;
         let fits = theirs.sealing().map_or(ours.takes_plain(), |key| ours.key(key.name()).is_some());
         if !fits || target.is_some_and(|target| target != self.hosts[other].id) {
             // Refused by the preface or the handshake.

@@ -122,11 +122,13 @@ mod tests {
     /// When a slow process receives each of 40 messages that were sent at once.
     fn heard(work: Duration, mute: bool) -> Vec<Duration> {
         let mut sim = Sim::new(Parameters::LAN, 7, Record::default());
-        let (other, busy) = (sim.add_next(), sim.add_next());
+        let other = sim.add_next();
+        let busy = sim.add_next();
         sim.start_as_cluster();
         sim.run(100 * MS);
         sim.set_slices(busy, Some(Slices { run: Latency::Fixed(4 * MS), wait: Latency::Fixed(96 * MS), mute, work }));
-        let (to, begun) = (sim.host(busy).id, sim.time());
+        let to = sim.host(busy).id;
+        let begun = sim.time();
         for number in 0..40_u8 {
             let message = Input::Message { to, payload: vec![number].into() };
             assert!(sim.ask(other, message).is_ok());
@@ -164,7 +166,8 @@ mod tests {
     fn timers_continue_while_packets_are_delayed() {
         for (mute, probed) in [(true, true), (false, false)] {
             let mut sim = Sim::new(Parameters::LAN, 7, Record::default());
-            let (other, busy) = (sim.add_next(), sim.add_next());
+            let other = sim.add_next();
+            let busy = sim.add_next();
             sim.start_as_cluster();
             let wait = Latency::Fixed(60_000 * MS);
             sim.set_slices(busy, Some(Slices { run: Latency::Fixed(4 * MS), wait, mute, work: MS }));

@@ -161,7 +161,8 @@ impl Swim {
         // All messages have the same number of buckets.
         let Some(Message::Hashes { buckets, .. }) = messages.first() else { return };
         let count = usize::from(*buckets);
-        let (mut covered, mut theirs) = (vec![false; count], Vec::new());
+        let mut covered = vec![false; count];
+        let mut theirs = Vec::new();
         for message in messages {
             if let Message::Hashes { bucket, rows, .. } = message
                 && let Some(covered) = covered.get_mut(usize::from(*bucket))
@@ -172,7 +173,8 @@ impl Swim {
         }
         theirs.sort_unstable();
         let mut theirs = theirs.into_iter().peekable();
-        let (mut wanted, mut lacking) = (Vec::new(), Vec::new());
+        let mut wanted = Vec::new();
+        let mut lacking = Vec::new();
         // Both sequences are in order of the ids.
         for (id, row) in self.table.iter().filter(|(id, _)| covered.get(bucket_of(*id, count)) == Some(&true)) {
             let unknown = std::iter::from_fn(|| theirs.next_if(|(other, _)| *other < id));
@@ -233,7 +235,9 @@ mod tests {
 
     /// Delivers the frames of one exchange that `a` started. Returns the sum of their lengths and the longest one.
     fn converse(a: &mut Swim, b: &mut Swim, at: Now) -> (usize, usize) {
-        let (mut bytes, mut longest, mut begun) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut longest = 0;
+        let mut begun = 0;
         let mut later = at;
         loop {
             let mut done = true;
@@ -283,9 +287,11 @@ mod tests {
         other.remove(4_999);
         other[6_000].last_stamp = Stamp::at(now(9).wall);
         other.push(identity(ROWS + 1));
-        let (mut a, mut b) = (member(1, &all), member(2, &other));
+        let mut a = member(1, &all);
+        let mut b = member(2, &other);
         assert_ne!(a.table.digest(), b.table.digest());
-        let (id, address) = (identity(2).id, identity(2).address);
+        let id = identity(2).id;
+        let address = identity(2).address;
         a.exchange_differences(now(10), id, address);
         let (bytes, _) = converse(&mut a, &mut b, now(10));
         assert_eq!(a.table.digest(), b.table.digest());
@@ -300,8 +306,10 @@ mod tests {
     #[test]
     fn many_differences_take_several_exchanges() {
         let all: Vec<Identity> = (1..=ROWS).map(identity).collect();
-        let (mut a, mut b) = (member(1, &all[..6_000]), member(2, &all[..2]));
-        let (mut total, mut rounds) = (0, 0);
+        let mut a = member(1, &all[..6_000]);
+        let mut b = member(2, &all[..2]);
+        let mut total = 0;
+        let mut rounds = 0;
         while a.table.digest() != b.table.digest() {
             rounds += 1;
             let at = now(10 * rounds);
@@ -323,7 +331,8 @@ mod tests {
             let outputs = std::iter::from_fn(|| swim.poll());
             outputs.filter(|output| matches!(output, Output::OpenStream { .. })).count()
         };
-        let (peer, ours) = (identity(2).id, swim.table.digest().total());
+        let peer = identity(2).id;
+        let ours = swim.table.digest().total();
         let settled = swim.spreading_time().as_secs() + 1;
         swim.handle_digest(now(1), peer, ours ^ 1);
         swim.handle_digest(now(2), peer, ours ^ 1);

@@ -170,7 +170,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::wire::SHORTEST_STATEMENT;
+    use super::super::wire::MIN_STATEMENT;
     use super::*;
 
     fn sent(queue: &mut Queue<u32>, room: usize, limit: u32) -> Vec<u8> {
@@ -214,12 +214,14 @@ mod tests {
         assert_eq!(sent(&mut queue, 5, 9), [2; 5]);
     }
 
-    const LEN: usize = SHORTEST_STATEMENT;
+    const LEN: usize = MIN_STATEMENT;
 
     /// Fills `count` packets with room for `room` items. Returns how many begin with a broadcast, and how many items
     /// of each kind are sent.
     fn shares(both: &mut Dissemination, count: usize, room: usize) -> (usize, usize, usize) {
-        let (mut first, mut broadcasts, mut news) = (0, 0, 0);
+        let mut first = 0;
+        let mut broadcasts = 0;
+        let mut news = 0;
         for _ in 0..count {
             let mut packet = Vec::new();
             both.fill(&mut packet, room * LEN, u32::MAX, |_, out| out.extend([b'n'; LEN]));
@@ -258,10 +260,12 @@ mod tests {
                     seq += 1;
                     both.broadcast((Uuid::from_u128(1), 1, seq), vec![b'b'; LEN], Mono::ZERO);
                 }
-                let (queued_news, queued) = (both.updates.len(), both.broadcasts.len());
+                let queued_news = both.updates.len();
+                let queued = both.broadcasts.len();
                 let (first, sent, told) = shares(&mut both, 8, room);
                 prop_assert_eq!(first, if queued_news == 0 && queued > 0 { 8 } else if queued > 0 { 2 } else { 0 });
-                let (least, least_news) = (2 * room.min(queued), 6 * room.min(queued_news));
+                let least = 2 * room.min(queued);
+                let least_news = 6 * room.min(queued_news);
                 prop_assert!(sent >= least && told >= least_news, "{sent} of {least}, {told} of {least_news}");
                 prop_assert_eq!(sent + told, 8 * room.min(queued_news + queued), "all room is used");
             }

@@ -38,7 +38,7 @@ pub(super) const MAX_EXCHANGES: usize = 4;
 pub(super) const PAGE: usize = 128 << 10;
 
 /// The longest statements about one member.
-const LONGEST_ROW: usize = 1_024;
+const MAX_ROW: usize = 1_024;
 
 /// An exchange that this member started.
 #[derive(Debug)]
@@ -189,9 +189,9 @@ impl Swim {
         let mut out = head(VERSIONS.min, self.cluster, self.identity.id);
         Message::Sync { answer_wanted }.encode_into(&mut out);
         let len = self.table.len();
-        let start = if len > MAX_FRAME / LONGEST_ROW { self.rng.random_range(0..len) } else { 0 };
+        let start = if len > MAX_FRAME / MAX_ROW { self.rng.random_range(0..len) } else { 0 };
         for (id, row) in self.table.iter().skip(start).chain(self.table.iter().take(start)) {
-            if out.len() + LONGEST_ROW > MAX_FRAME {
+            if out.len() + MAX_ROW > MAX_FRAME {
                 break;
             }
             for statement in self.statements(now.mono, id, row) {
@@ -203,7 +203,7 @@ impl Swim {
 
     /// The statements of the page after this member, and how far it goes.
     fn page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, Sent) {
-        let mut out = Vec::with_capacity(PAGE.min(self.table.len() * 96) + LONGEST_ROW);
+        let mut out = Vec::with_capacity(PAGE.min(self.table.len() * 96) + MAX_ROW);
         // Every page begins with its sender's own incarnation, which contains its address.
         if let Some(incarnation) = self.own.incarnation.clone().filter(|_| self.own.announced) {
             Message::Statement(Statement::Alive { id: self.identity.id, incarnation }).encode_into(&mut out);

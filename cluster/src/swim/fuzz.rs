@@ -81,20 +81,25 @@ impl<'a> Script<'a> {
             1 => Message::Ack { seq, subject: self.id() },
             2 => Message::PingReq { seq, target: self.id(), address: self.address() },
             3 => {
-                let (id, stamp, boot, address) = (self.id(), self.stamp(), self.u8().into(), self.address());
+                let id = self.id();
+                let stamp = self.stamp();
+                let boot = self.u8().into();
+                let address = self.address();
                 let metadata = self.bytes();
                 let metadata = metadata.get(..metadata.len().min(512)).unwrap_or_default().into();
                 let incarnation = Incarnation { stamp, boot, address, versions: VERSIONS, metadata };
                 Message::Statement(Statement::Alive { id, incarnation: Arc::new(incarnation) })
             }
             4 => {
-                let (id, stamp) = (self.id(), self.stamp());
+                let id = self.id();
+                let stamp = self.stamp();
                 let by = (0..=self.u8() % 8).map(|_| self.id()).collect();
                 Message::Statement(Statement::Suspect { id, stamp, by })
             }
             5 => {
                 let reason = if self.u8() < 128 { Reason::Failed } else { Reason::Left };
-                let (id, stamp) = (self.id(), self.stamp());
+                let id = self.id();
+                let stamp = self.stamp();
                 let removal = Removal { stamp, reason };
                 Message::Statement(Statement::Removed { id, removal, age_secs: self.u16().into() })
             }
@@ -102,7 +107,9 @@ impl<'a> Script<'a> {
             7 => Message::Sync { answer_wanted: self.u8() < 128 },
             8 => Message::Direct { to: self.id(), payload: Bytes::new() },
             _ => {
-                let (origin, boot, seq) = (self.id(), self.u8().into(), self.u8().into());
+                let origin = self.id();
+                let boot = self.u8().into();
+                let seq = self.u8().into();
                 Message::Broadcast { origin, boot, seq, payload: Bytes::new() }
             }
         }
@@ -128,7 +135,8 @@ pub(crate) fn sealed(data: &[u8]) {
     static KEY: LazyLock<Key> = LazyLock::new(|| Key::new([7; KEY_LEN]));
     let ring = || Keyring::sealed(KEY.clone());
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
-    let (mut sealing, mut opening) = (Seals::default(), Seals::default());
+    let mut sealing = Seals::default();
+    let mut opening = Seals::default();
     sealing.set(ring(), 1, &mut rng);
     opening.set(ring(), 2, &mut rng);
     let [place, change, body @ ..] = data else { return };

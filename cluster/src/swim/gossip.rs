@@ -23,7 +23,8 @@ impl Swim {
     pub(super) fn send(&mut self, now: Now, to: Option<Uuid>, address: SocketAddr, first: Option<&Message>) {
         let row = to.and_then(|id| self.table.get(&id).map(|row| (id, row)));
         let incarnation = row.and_then(|(_, row)| row.incarnation.as_ref());
-        let (versions, boot) = (incarnation.map(|member| member.versions), incarnation.map(|member| member.boot));
+        let versions = incarnation.map(|member| member.versions);
+        let boot = incarnation.map(|member| member.boot);
         // An unknown receiver may speak only the oldest version.
         let version = versions.and_then(|theirs| VERSIONS.common(theirs)).unwrap_or(VERSIONS.min);
         let statement = row.and_then(|(id, row)| self.statement_for(now.mono, id, row, address));
@@ -115,7 +116,8 @@ impl Swim {
         }
         let source = Source { id: sender, address: from };
         let mut digest = None;
-        let (mut asked, mut refuted) = (false, false);
+        let mut asked = false;
+        let mut refuted = false;
         for message in messages.drain(..) {
             // Only the first request is answered. Otherwise one packet could make this member send dozens, to any
             // address.

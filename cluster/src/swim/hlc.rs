@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_leap_of_many_years_is_not_followed() {
-        let (today, leap) = (Wall::from_millis(BIRTH_OF_THE_PROTOCOL), Wall::from_millis(2 * BIRTH_OF_THE_PROTOCOL));
+        let today = Wall::from_millis(BIRTH_OF_THE_PROTOCOL);
+        let leap = Wall::from_millis(2 * BIRTH_OF_THE_PROTOCOL);
         let mut clock = Hlc::new(Stamp::ZERO);
         let first = clock.tick(today, Stamp::ZERO);
         assert_eq!(clock.tick(leap, Stamp::ZERO), first.next());
@@ -204,7 +205,8 @@ mod tests {
 
         #[test]
         fn bits_keep_the_order(a: u64, b: u64) {
-            let (a, b) = (Stamp::from_bits(a), Stamp::from_bits(b));
+            let a = Stamp::from_bits(a);
+            let b = Stamp::from_bits(b);
             prop_assert_eq!(a.cmp(&b), (a.wall(), a.counter()).cmp(&(b.wall(), b.counter())));
         }
     }

@@ -95,7 +95,8 @@ mod tests {
     #[test]
     fn the_oldest_pair_is_dropped_but_stays_in_the_sum() {
         let mut ledger = Ledger::default();
-        let (first, second) = (Uuid::from_u128(1), Uuid::from_u128(2));
+        let first = Uuid::from_u128(1);
+        let second = Uuid::from_u128(2);
         ledger.note(first, second, Note::Accused);
         ledger.note(second, first, Note::Accused);
         ledger.note(first, second, Note::Refuted);

@@ -155,7 +155,8 @@ impl Swim {
     ) {
         use MemberState::{Alive, Failed, Left, Suspect};
         let after = row.state();
-        let (was_live, is_live) = (before.is_some_and(MemberState::is_live), after.is_some_and(MemberState::is_live));
+        let was_live = before.is_some_and(MemberState::is_live);
+        let is_live = after.is_some_and(MemberState::is_live);
         if let Some(slot) = self.table.slot(&id).filter(|_| was_live != is_live) {
             if is_live {
                 self.roster.insert(slot, &mut self.rng);
@@ -247,7 +248,8 @@ impl Swim {
         let ours = id == self.identity.id;
         let incarnation = row.incarnation.as_ref().filter(|_| !silent && (!ours || self.own.announced));
         let alive = incarnation.map(|incarnation| Statement::Alive { id, incarnation: Arc::clone(incarnation) });
-        let (suspicion, removal) = (self.suspicion_of(id, row), self.removal_of(now, id, row));
+        let suspicion = self.suspicion_of(id, row);
+        let removal = self.removal_of(now, id, row);
         [removal.filter(|_| sent), alive, suspicion].into_iter().flatten()
     }
 
@@ -300,7 +302,8 @@ impl Swim {
         self.stats.broadcasts_dropped += self.dissemination.expire(now.mono);
         self.own.sweep(now.mono);
         let sent_for = self.tombstone_sent_for();
-        let (mut expired, mut no_longer_sent) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
+        let mut no_longer_sent = Vec::new();
         for (id, record) in &mut self.records {
             record.duplicate_until = record.duplicate_until.filter(|until| *until > now.mono);
             let age = record.tombstone_age(now.mono);

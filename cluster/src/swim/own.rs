@@ -175,7 +175,8 @@ impl Swim {
     /// Applies a statement about this member. It is answered, never believed.
     pub(super) fn apply_to_self(&mut self, now: Now, statement: &Statement, source: Option<Source>) {
         let stamp = statement.stamp();
-        let (ours, held) = (self.own.stamp(), self.identity.last_stamp);
+        let ours = self.own.stamp();
+        let held = self.identity.last_stamp;
         let newer_than_disk = stamp > held;
         match statement {
             Statement::Alive { incarnation, .. } if incarnation.boot == self.identity.boot => {

@@ -146,7 +146,8 @@ impl Swim {
 
     fn probe(&mut self, now: Now, target: Uuid) {
         let Some(incarnation) = self.table.get(&target).and_then(|row| row.incarnation.as_ref()) else { return };
-        let (stamp, address) = (incarnation.stamp, incarnation.address);
+        let stamp = incarnation.stamp;
+        let address = incarnation.address;
         let seq = self.probes.next_seq();
         self.probes.running.push(Probe {
             seq,
@@ -170,7 +171,8 @@ impl Swim {
     pub(super) fn ack_timeout(&self, target: Uuid) -> Duration {
         let peer = self.table.slot(&target).and_then(|slot| self.peers.get(&slot));
         let own = peer.map(|peer| peer.round_trips).unwrap_or_default();
-        let (min, max) = (self.parameters.probe_timeout_min, self.parameters.probe_timeout);
+        let min = self.parameters.probe_timeout_min;
+        let max = self.parameters.probe_timeout;
         round_trips::timeout(&own, &self.round_trips, min, max)
     }
 

@@ -59,7 +59,9 @@ impl Swim {
     /// The state of the membership now. It copies the accusations, so do not call it often.
     #[must_use]
     pub fn report(&self) -> Report {
-        let (parameters, live, loss) = (&self.parameters, self.live(), self.loss.share());
+        let parameters = &self.parameters;
+        let live = self.live();
+        let loss = self.loss.share();
         Report {
             live,
             suspected: self.suspicions.len(),

@@ -164,7 +164,8 @@ mod tests {
         #[test]
         fn behaves_like_a_set(seed: u64, steps in prop::collection::vec((0..48_u32, 0..4_u8), 0..400)) {
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-            let (mut roster, mut set) = (Roster::default(), BTreeSet::new());
+            let mut roster = Roster::default();
+            let mut set = BTreeSet::new();
             for (slot, action) in steps {
                 match action {
                     0 => {

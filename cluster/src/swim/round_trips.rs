@@ -46,7 +46,8 @@ fn class(micros: u32) -> u8 {
 
 /// The longest round trip of a class.
 fn upper(class: u8) -> Duration {
-    let (octave, eighth) = (u32::from(class / 8), u64::from(class % 8));
+    let octave = u32::from(class / 8);
+    let eighth = u64::from(class % 8);
     Duration::from_micros((((8 + eighth + 1) << octave) >> 3).max(1))
 }
 
@@ -71,9 +72,11 @@ pub(super) struct RoundTrips {
 impl RoundTrips {
     pub(super) fn note(&mut self, round_trip: Duration) {
         self.last = micros(round_trip);
-        let (count, next) = (self.fill & 0xf, self.fill >> 4);
+        let count = self.fill & 0xf;
+        let next = self.fill >> 4;
         self.ring[usize::from(next) % RING] = class(self.last);
-        let (count, next) = ((count + 1).min(RING as u8), (next + 1) % RING as u8);
+        let count = (count + 1).min(RING as u8);
+        let next = (next + 1) % RING as u8;
         self.fill = count | (next << 4);
     }
 
@@ -167,7 +170,8 @@ mod tests {
 
     #[test]
     fn the_timeout_follows_the_best_history() {
-        let (mut own, mut all) = (RoundTrips::default(), Overall::new());
+        let mut own = RoundTrips::default();
+        let mut all = Overall::new();
         assert_eq!(timeout(&own, &all, MIN, MAX), MAX);
         (0..ENOUGH_OVERALL).for_each(|_| all.note(ms(100)));
         assert!(near(timeout(&own, &all, MIN, MAX), ms(110)));

@@ -118,7 +118,8 @@ impl Seals {
         }
         let (head, rest) = packet.split_at_checked(SEALED_HEAD).ok_or(OpenError::BadSeal)?;
         let (body, tag) = rest.split_at_checked(rest.len().wrapping_sub(TAG)).ok_or(OpenError::BadSeal)?;
-        let (mut name, mut nonce) = ([0; KeyName::LEN], [0; NONCE]);
+        let mut name = [0; KeyName::LEN];
+        let mut nonce = [0; NONCE];
         name.copy_from_slice(&head[PACKET_HEAD..PACKET_HEAD + KeyName::LEN]);
         nonce.copy_from_slice(&head[PACKET_HEAD + KeyName::LEN..]);
         let key = self.ring.key(KeyName(name)).ok_or(OpenError::UnknownKey)?;
@@ -131,7 +132,8 @@ impl Seals {
             .decrypt_in_place_detached(XNonce::from_slice(&nonce), associated.bytes(), &mut out[PACKET_HEAD..], tag)
             .map_err(|_| OpenError::BadSeal)?;
         out[3] &= !(FLAG_SEALED | FLAG_BOUND);
-        let (mut start, mut number) = ([0; 16], [0; 8]);
+        let mut start = [0; 16];
+        let mut number = [0; 8];
         start.copy_from_slice(&nonce[..16]);
         number.copy_from_slice(&nonce[16..]);
         let seen = self.seen.get_or_insert_with(|| Seen::with_origins(SENDERS));

@@ -79,7 +79,8 @@ mod tests {
         /// Within the window, it behaves like a set.
         #[test]
         fn behaves_like_a_set(seqs in prop::collection::vec(0..WINDOW, 0..300)) {
-            let (mut seen, mut set) = (Seen::default(), BTreeSet::new());
+            let mut seen = Seen::default();
+            let mut set = BTreeSet::new();
             for seq in seqs {
                 prop_assert_eq!(seen.insert(Uuid::from_u128(1), 1, seq), set.insert(seq));
             }

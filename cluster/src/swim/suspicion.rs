@@ -168,7 +168,8 @@ impl Swim {
         let Some(suspicion) = self.suspicions.0.get_mut(&id) else { return };
         let timeout = timeout(min, max, suspicion.confirmations(), expected);
         suspicion.deadline = (suspicion.since + timeout.saturating_mul(suspicion.jitter) / 1_000).max(now);
-        let (deadline, stamp) = (suspicion.deadline, suspicion.stamp);
+        let deadline = suspicion.deadline;
+        let stamp = suspicion.stamp;
         self.timers.set(deadline, Timer::SuspicionEnds { id, stamp });
     }
 
@@ -212,7 +213,8 @@ mod tests {
 
     #[test]
     fn each_confirmation_shortens_the_timeout() {
-        let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
+        let min = Duration::from_secs(4);
+        let max = Duration::from_secs(24);
         let after = |confirmed| timeout(min, max, confirmed, 3);
         assert_eq!(after(0), max);
         assert_eq!(after(1), Duration::from_secs(14), "ln 2 is half of ln 4");
@@ -226,7 +228,9 @@ mod tests {
     #[test]
     fn a_suspicion_is_about_one_incarnation() {
         let mut suspicions = Suspicions::default();
-        let (id, old, new) = (Uuid::from_u128(1), Stamp::from_bits(1), Stamp::from_bits(2));
+        let id = Uuid::from_u128(1);
+        let old = Stamp::from_bits(1);
+        let new = Stamp::from_bits(2);
         assert!(suspicions.start(id, old, Mono::ZERO, 1_000));
         assert!(!suspicions.start(id, old, Mono::ZERO, 1_000));
         assert!(suspicions.start(id, new, Mono::ZERO, 1_000));
@@ -236,7 +240,8 @@ mod tests {
     #[test]
     fn each_accuser_counts_once() {
         let mut suspicions = Suspicions::default();
-        let (id, stamp) = (Uuid::from_u128(1), Stamp::from_bits(2));
+        let id = Uuid::from_u128(1);
+        let stamp = Stamp::from_bits(2);
         suspicions.start(id, stamp, Mono::ZERO, 1_000);
         let mut accuse = |by, stamp| suspicions.accuse(id, stamp, Uuid::from_u128(by), 3);
         assert!(accuse(2, stamp));

@@ -183,7 +183,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_an_ordered_map(steps in prop::collection::vec((1..24_u128, 0..9_u64), 0..60)) {
-            let (mut table, mut map) = (Table::default(), BTreeMap::<Uuid, Row>::new());
+            let mut table = Table::default();
+            let mut map = BTreeMap::<Uuid, Row>::new();
             for (id, stamp) in steps {
                 let key = Uuid::from_u128(id);
                 if stamp == 0 {

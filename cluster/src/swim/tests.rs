@@ -9,9 +9,7 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::lww::{Incarnation, Reason, Removal};
-use super::wire::{
-    Envelope, Message, Statement, {self},
-};
+use super::wire::{self, Envelope, Message, Statement};
 use super::*;
 use crate::time::Wall;
 

@@ -13,7 +13,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use super::dissemination::MAX_MISSES;
 use super::table::Slot;
-use super::wire::SHORTEST_STATEMENT;
+use super::wire::MIN_STATEMENT;
 
 /// Stale entries are deleted once the heap has this many entries and more than half of them are stale.
 const MANY: usize = 1_024;
@@ -123,7 +123,7 @@ impl Updates {
         mut encode: impl FnMut(Slot, &mut Vec<u8>),
     ) {
         let limit = u16::try_from(limit).unwrap_or(u16::MAX);
-        while out.len() + SHORTEST_STATEMENT <= room && self.missed.len() < MAX_MISSES {
+        while out.len() + MIN_STATEMENT <= room && self.missed.len() < MAX_MISSES {
             let Some(entry) = self.queue.pop() else { break };
             if self.numbers.get(&entry.slot) != Some(&entry.number()) {
                 continue;
@@ -154,13 +154,14 @@ mod tests {
 
     use super::*;
 
-    const ROOM: usize = 3 * SHORTEST_STATEMENT;
+    const ROOM: usize = 3 * MIN_STATEMENT;
 
     /// The members of one packet, whose updates are `slot % 7` bytes longer than the shortest statement.
     fn sent(updates: &mut Updates, room: usize, limit: u32) -> Vec<Slot> {
-        let (mut out, mut slots) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut slots = Vec::new();
         updates.fill(&mut out, room, limit, |slot, out| {
-            out.extend(std::iter::repeat_n(0, SHORTEST_STATEMENT + slot as usize % 7));
+            out.extend(std::iter::repeat_n(0, MIN_STATEMENT + slot as usize % 7));
             slots.push((out.len(), slot));
         });
         assert!(out.len() <= room);
@@ -172,10 +173,10 @@ mod tests {
         let mut updates = Updates::default();
         updates.put(7);
         updates.put(14);
-        assert_eq!(sent(&mut updates, SHORTEST_STATEMENT, 3), [14]);
-        assert_eq!(sent(&mut updates, SHORTEST_STATEMENT, 3), [7]);
+        assert_eq!(sent(&mut updates, MIN_STATEMENT, 3), [14]);
+        assert_eq!(sent(&mut updates, MIN_STATEMENT, 3), [7]);
         updates.put(21);
-        assert_eq!(sent(&mut updates, 2 * SHORTEST_STATEMENT, 3), [21, 14]);
+        assert_eq!(sent(&mut updates, 2 * MIN_STATEMENT, 3), [21, 14]);
         assert_eq!(sent(&mut updates, ROOM, 3), [21, 7, 14]);
         assert_eq!(sent(&mut updates, ROOM, 3), [21, 7], "14 was sent three times");
         assert!(updates.is_empty() && updates.queue.is_empty());
@@ -215,11 +216,12 @@ mod tests {
                         let room = ROOM + slot as usize;
                         let mut order: Vec<_> = model.iter().map(|(slot, entry)| (*entry, *slot)).collect();
                         order.sort();
-                        let (mut left, mut wanted) = (room, Vec::new());
+                        let mut left = room;
+                        let mut wanted = Vec::new();
                         let mut misses = 0;
                         for (_, slot) in order {
-                            let len = SHORTEST_STATEMENT + slot as usize % 7;
-                            if left < SHORTEST_STATEMENT || misses == MAX_MISSES {
+                            let len = MIN_STATEMENT + slot as usize % 7;
+                            if left < MIN_STATEMENT || misses == MAX_MISSES {
                                 break;
                             }
                             if len > left {

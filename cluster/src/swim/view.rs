@@ -74,7 +74,8 @@ impl Swim {
     }
 
     fn describe(&self, id: Uuid, row: &Row) -> Option<Member> {
-        let (incarnation, state) = (row.incarnation.as_ref()?, row.state()?);
+        let incarnation = row.incarnation.as_ref()?;
+        let state = row.state()?;
         let peer = self.table.slot(&id).and_then(|slot| self.peers.get(&slot));
         let duplicate_until = if id == self.identity.id {
             self.own.duplicate_until

@@ -105,7 +105,10 @@ fn explore(plan: Plan) -> (World, Result<Duration, String>) {
 
 #[test]
 fn each_term_has_one_leader_and_a_repaired_network_elects() {
-    let (mut lost, mut duplicated, mut terms, mut slowest) = (0, 0, 0, Duration::ZERO);
+    let mut lost = 0;
+    let mut duplicated = 0;
+    let mut terms = 0;
+    let mut slowest = Duration::ZERO;
     for seed in seeds() {
         let (world, verdict) = explore(Plan::new(3 + (seed % 3) as usize, seed));
         match verdict {

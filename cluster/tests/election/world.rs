@@ -145,7 +145,8 @@ impl World {
         // A restarted voter may have acknowledged a heartbeat just before it stopped.
         let lease = if start == 1 { Mono::ZERO } else { self.now + ms(300) };
         let voter = Voter::new(self.nodes[node].voter.disk.clone(), lease);
-        let (election, campaign) = (self.new_core(node, start), self.nodes[node].campaign);
+        let election = self.new_core(node, start);
+        let campaign = self.nodes[node].campaign;
         self.nodes[node] = Node { up: true, start, election, voter, reachable: BTreeSet::new(), campaign, timer: None };
         self.input(node, Input::Electorate((0..self.plan.nodes).map(id).collect()));
         self.report_rank(node);
@@ -251,7 +252,8 @@ impl World {
             }
             Event::Report { node, start, input } if self.is_current(node, start) => {
                 if let Input::Reachable { peer, reachable } = &input {
-                    let (peer, known) = (number(*peer), &mut self.nodes[node].reachable);
+                    let peer = number(*peer);
+                    let known = &mut self.nodes[node].reachable;
                     let _ = if *reachable { known.insert(peer) } else { known.remove(&peer) };
                 }
                 self.input(node, input);
@@ -323,7 +325,8 @@ impl World {
         }
         self.campaigns += 1;
         me.campaign += 1;
-        let (campaign, start) = (me.campaign, me.start);
+        let campaign = me.campaign;
+        let start = me.start;
         me.voter.role = Role::Candidate { real: false, campaign, votes: BTreeSet::from([node]) };
         let ask = Ballot::Ask { real: false, campaign, term: me.voter.disk.term + 1, last: me.voter.disk.last() };
         self.schedule(ms(120), Event::VoteTimeout { node, start, campaign });
@@ -338,7 +341,8 @@ impl World {
         if votes.len() < majority {
             return;
         }
-        let (real, campaign) = (*real, *campaign);
+        let real = *real;
+        let campaign = *campaign;
         if real {
             let term = me.voter.disk.term;
             me.voter.disk.log.push(term);
@@ -361,7 +365,8 @@ impl World {
     fn count_acks(&mut self, node: usize) {
         let majority = self.majority();
         let me = &mut self.nodes[node];
-        let (term, log) = (me.voter.disk.term, me.voter.disk.log.clone());
+        let term = me.voter.disk.term;
+        let log = me.voter.disk.log.clone();
         let Role::Leader { acks, at, reported } = &mut me.voter.role else { return };
         if acks.len() < majority || *reported {
             return;
@@ -383,14 +388,16 @@ impl World {
         if reported && self.rng.random_bool(0.3) {
             me.voter.disk.log.push(term);
         }
-        let (start, log) = (me.start, me.voter.disk.log.clone());
+        let start = me.start;
+        let log = me.voter.disk.log.clone();
         self.report_rank(node);
         self.schedule(ms(50), Event::Heartbeat { node, start, term });
         self.send_to_all(node, &Ballot::Append { term, log });
     }
 
     fn handle_ballot(&mut self, node: usize, from: usize, ballot: Ballot) {
-        let (now, flaw) = (self.now, self.plan.flaw);
+        let now = self.now;
+        let flaw = self.plan.flaw;
         let me = &mut self.nodes[node].voter;
         match ballot {
             Ballot::Ask { real, campaign, term, last } => {
@@ -418,7 +425,8 @@ impl World {
             Ballot::Append { term, log } => {
                 let led = me.leads();
                 let is_current = me.append(now + ms(300), term, log);
-                let (term_here, len) = (me.disk.term, if is_current { me.disk.log.len() } else { 0 });
+                let term_here = me.disk.term;
+                let len = if is_current { me.disk.log.len() } else { 0 };
                 if is_current {
                     if led {
                         self.input(node, Input::SteppedDown);
@@ -446,7 +454,8 @@ impl World {
     pub(crate) fn agreed(&self) -> Option<(usize, u64)> {
         let mut leaders = self.nodes.iter().filter(|node| node.up).map(|node| node.election.leader());
         let first = leaders.next()??;
-        let (leader, term) = (number(first.0), first.1);
+        let leader = number(first.0);
+        let term = first.1;
         (leaders.all(|other| other == Some(first)) && self.nodes[leader].up).then_some((leader, term))
     }
 

@@ -86,14 +86,15 @@ fn elections() -> Vec<Vec<u8>> {
     let rank = Rank { freshness: Freshness { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(2) };
     let leader = Uuid::from_u128(3);
     let mut all = vec![Message::Election { round: 7, term: 5, rank }, Message::Victory { term: MAX_TERM, rank }];
-    for stance in [Stance::Contends, Stance::Aside, Stance::Follows { leader, term: 4 }] {
+    for stance in [Stance::Contends, Stance::WaitPermit, Stance::Follows { leader, term: 4 }] {
         all.push(Message::Answer { round: 7, term: 5, rank, stance });
     }
     all.into_iter().map(|message| message.encode()).collect()
 }
 
 fn prefaces() -> Vec<Vec<u8>> {
-    let (me, you) = (Uuid::from_u128(1), Uuid::from_u128(2));
+    let me = Uuid::from_u128(1);
+    let you = Uuid::from_u128(2);
     let cluster = ClusterHash::of("fuzz");
     let preface = Preface::new(StreamKind::Exchange, cluster, you, Some(me));
     let dialled = [preface, Preface::new(StreamKind::from_byte(16), cluster, you, None)];
@@ -158,7 +159,8 @@ fn stamps() -> Vec<Vec<u8>> {
         StampFile::new(&path).store(muster_cluster::swim::Stamp::from_bits(bits)).expect("it is written");
         fs::read(&path).expect("it can be read")
     };
-    let (first, last) = (written(0x1234_5678_9abc_0001), written(u64::MAX));
+    let first = written(0x1234_5678_9abc_0001);
+    let last = written(u64::MAX);
     let later = [&b"MSTAMP\x00\x02"[..], &first[8..]].concat();
     vec![last, later, first[..17].to_vec(), first, Vec::new()]
 }

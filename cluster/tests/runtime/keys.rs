@@ -157,7 +157,8 @@ async fn replayed_prefaces_do_not_lock_members_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_change_while_members_run() {
-    let (old, new) = (key(1), key(2));
+    let old = key(1);
+    let new = key(2);
     let mut nodes = two_with(&Keyring::sealed(old.clone())).await;
     let to = nodes[0].cluster.local_address();
     let request = async |with: &Key, change: Change| {

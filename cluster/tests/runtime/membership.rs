@@ -60,7 +60,8 @@ async fn a_restarted_member_has_a_newer_stamp() {
     let nodes = start_all(2).await;
     let [stays, goes] = <[_; 2]>::try_from(nodes).unwrap_or_else(|_| unreachable!("two were started"));
     let incarnation = |id| stays.cluster.view().member(id).map(|member| member.incarnation);
-    let (id, first) = (goes.id(), incarnation(goes.id()));
+    let id = goes.id();
+    let first = incarnation(goes.id());
     goes.cluster.stop().await;
     let stored = StampFile::new(goes.folder.path().join("stamp")).load().expect("a stamp");
     assert_eq!(Some(stored), first, "the stamp was used before it was saved");

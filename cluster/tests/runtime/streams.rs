@@ -14,7 +14,8 @@ use crate::fixture::{Node, Plan, bind, start_all, within};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_carries_bytes_both_ways_and_identifies_the_peer() {
     let mut nodes = start_all(2).await;
-    let (to, from) = (nodes[0].id(), nodes[1].id());
+    let to = nodes[0].id();
+    let from = nodes[1].id();
     let mut stream = nodes[1].cluster.open_stream(to, 200).await.expect("it opens");
     assert_eq!((stream.peer(), stream.version()), (to, VERSIONS.max));
     let incoming = within("the stream", nodes[0].streams.recv()).await.expect("it arrives");

@@ -74,7 +74,8 @@ fn anything(network: &mut Network, size: usize, chance: &mut Xoshiro256PlusPlus)
 }
 
 fn heals(parameters: Parameters, shape: Shape, size: usize, seed: u64) -> Duration {
-    let (period, bound) = (parameters.probe_interval, parameters.dead_probe_interval * BOUND);
+    let period = parameters.probe_interval;
+    let bound = parameters.dead_probe_interval * BOUND;
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
     let watch = (Record::default(), Checks::all(parameters));
     let mut sim = Sim::new(parameters, seed, watch);

@@ -67,7 +67,8 @@ fn trials_from_the_environment() {
     let mut times: Vec<Duration> = outcomes.iter().map(|outcome| outcome.converged_in).collect();
     times.sort();
     let steps: u64 = outcomes.iter().map(|outcome| outcome.steps).sum();
-    let (median, last) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let last = times[times.len() - 1];
     eprintln!(
         "seeds {first} to {end}, {steps} steps; one view after {median:?} (median), {last:?} (last), bound {CONVERGES_WITHIN:?}"
     );
@@ -75,7 +76,9 @@ fn trials_from_the_environment() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let (first, second, other) = (passed(7), passed(7), passed(8));
+    let first = passed(7);
+    let second = passed(7);
+    let other = passed(8);
     assert!(first.sent > 300, "only {} packets", first.sent);
     assert_eq!(first.fingerprint, second.fingerprint);
     assert_ne!(first.fingerprint, other.fingerprint);

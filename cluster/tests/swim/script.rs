@@ -204,7 +204,9 @@ impl Run {
         let mut out = String::new();
         for m in self.node(name).swim.as_ref().expect("it runs").members() {
             let twice = if m.duplicate { " twice" } else { "" };
-            let (name, what, stamp) = (called(m.id), state(m.state), stamp(m.incarnation));
+            let name = called(m.id);
+            let what = state(m.state);
+            let stamp = stamp(m.incarnation);
             writeln!(out, "{name} {what}{twice} {stamp} {} \"{}\"", m.address, text(&m.metadata)).expect("a string");
         }
         out

@@ -153,7 +153,8 @@ fn members_without_the_key_are_excluded() {
 
 #[test]
 fn keys_change_without_suspicions() {
-    let (a, b) = (EntryName::Key(key(1).name()), EntryName::Key(key(2).name()));
+    let a = EntryName::Key(key(1).name());
+    let b = EntryName::Key(key(2).name());
     let mut net = cluster(5, &Keyring::default(), 4);
     let mut ring = Keyring::default();
     for change in [

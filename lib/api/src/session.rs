@@ -128,7 +128,8 @@ mod tests {
     #[test]
     fn a_write_under_way_is_not_settled() {
         let session = Session::new(7);
-        let (first, second) = (session.begin(), session.begin());
+        let first = session.begin();
+        let second = session.begin();
         assert_eq!(first.id(), WriteId { session: 7, number: 1, settled_below: 1 });
         assert_eq!(second.id(), WriteId { session: 7, number: 2, settled_below: 1 });
         drop(second);

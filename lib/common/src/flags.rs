@@ -71,7 +71,8 @@ fn with_tidy_lists(
         };
         command.get_arguments().any(|arg| arg.get_value_delimiter().is_some() && is_it(arg))
     };
-    let (mut tidy, mut args) = (Vec::new(), args.into_iter());
+    let mut tidy = Vec::new();
+    let mut args = args.into_iter();
     while let Some(word) = args.next() {
         let text = word.to_string_lossy().into_owned();
         let (flag, value) = text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));

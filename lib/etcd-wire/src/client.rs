@@ -7,13 +7,11 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::grpc::{
-    Inbox, {self},
-};
+use crate::grpc::{self, Inbox};
 use crate::{Code, Message, Method, Status};
 
 /// 2 GiB, as in etcd's own client.
-const LONGEST_RESPONSE: usize = i32::MAX as usize;
+const MAX_RESPONSE: usize = i32::MAX as usize;
 /// 4 MiB may be on their way for each stream, and four times as much for the connection.
 const WINDOW: u32 = 4 << 20;
 
@@ -107,7 +105,7 @@ impl Stream {
                 if let Some(result) = grpc::read_status(&head.headers) {
                     return result.map(|()| None);
                 }
-                self.responses.insert(Inbox::new(body, LONGEST_RESPONSE))
+                self.responses.insert(Inbox::new(body, MAX_RESPONSE))
             }
         };
         match responses.next(|_| Ok(())).await? {

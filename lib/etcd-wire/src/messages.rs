@@ -7,9 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::json::{
-    enumerations, messages, {self},
-};
+use crate::json::{self, enumerations, messages};
 
 enumerations! {
     SortOrder { NONE = 0, ASCEND = 1, DESCEND = 2 }

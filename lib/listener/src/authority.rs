@@ -91,7 +91,8 @@ mod tests {
 
     /// The same rule for whole frames.
     fn renamed_slowly(bytes: &[u8]) -> Vec<u8> {
-        let (mut bytes, mut start) = (bytes.to_vec(), 0);
+        let mut bytes = bytes.to_vec();
+        let mut start = 0;
         while let Some(&[high, middle, low, kind, flags]) = bytes.get(start..start + 5) {
             let end = start + 9 + u32::from_be_bytes([0, high, middle, low]) as usize;
             if kind == HEADERS && flags & MOVED == 0 {
@@ -112,7 +113,8 @@ mod tests {
         let target = |sent: &[u8]| {
             let expected = renamed_slowly(sent);
             for piece in [1, 10, usize::MAX] {
-                let (mut bytes, mut renamer) = (sent.to_vec(), Renamer::after(0));
+                let mut bytes = sent.to_vec();
+                let mut renamer = Renamer::after(0);
                 for piece in bytes.chunks_mut(piece) {
                     renamer.rename(piece);
                     assert!(renamer.frame.len() <= 9 + REACH);
@@ -129,7 +131,8 @@ mod tests {
     async fn calls_with_an_invalid_authority_arrive_unchanged() {
         let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), calls()].concat();
         for piece in [1, 7, sent.len()] {
-            let (mut bytes, mut renamer) = (sent.clone(), Renamer::after(24));
+            let mut bytes = sent.clone();
+            let mut renamer = Renamer::after(24);
             bytes.chunks_mut(piece).for_each(|piece| renamer.rename(piece));
             let (mut client, server) = tokio::io::duplex(1024);
             client.write_all(&bytes).await.unwrap();

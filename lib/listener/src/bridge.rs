@@ -10,9 +10,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use actix_http::error::PayloadError;
-use actix_http::header::{
-    HeaderValue, HttpDate, {self},
-};
+use actix_http::header::{self, HeaderValue, HttpDate};
 use actix_http::{HttpMessage, Payload, Request, Version};
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, MessageBody};

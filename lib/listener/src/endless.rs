@@ -5,9 +5,7 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -16,14 +14,10 @@ use actix_web::http::Version;
 use actix_web::web::Bytes;
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder};
 use futures_util::StreamExt;
-use futures_util::stream::{
-    LocalBoxStream, {self},
-};
+use futures_util::stream::{self, LocalBoxStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::tls::{
-    Socket, {self},
-};
+use crate::tls::{self, Socket};
 use crate::{Outgoing, Parts};
 
 /// The body of an endless response.

@@ -22,7 +22,7 @@ use crate::{Budget, NoRoom, Peer, Share};
 const CALL_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 1 << 20;
 /// 64 KiB of headers hold a URL with the longest key.
-const LONGEST_HEAD: u32 = 64 << 10;
+const MAX_HEAD: u32 = 64 << 10;
 /// The budget of open calls, including watches.
 const MAX_CALLS: usize = 1 << 16;
 /// The same for connections that are not [trusted](Peer::trust).
@@ -83,7 +83,7 @@ pub(crate) async fn serve<'a>(
     let peer = Rc::clone(&stream.peer);
     let mut builder = Builder::new();
     builder.initial_window_size(CALL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-    builder.max_header_list_size(LONGEST_HEAD).max_pending_accept_reset_streams(MAX_EARLY_RESETS);
+    builder.max_header_list_size(MAX_HEAD).max_pending_accept_reset_streams(MAX_EARLY_RESETS);
     // Go clients send all their calls over one connection. They wait at this limit, before the budget refuses them.
     builder.max_concurrent_streams((MAX_CALLS / 4 * 3) as u32);
     let mut connection = tokio::select! {

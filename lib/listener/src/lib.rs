@@ -13,12 +13,12 @@ mod endless;
 mod files;
 mod guard;
 mod http2;
+mod idle;
 mod io_cause;
 mod outgoing;
 mod private;
 mod stream;
 mod tls;
-mod watch;
 
 use std::future::poll_fn;
 use std::io;
@@ -43,6 +43,7 @@ pub use files::can_open;
 use futures_util::FutureExt;
 use guard::Guard;
 pub use http2::{Grpc, send, unless_reset};
+use idle::{Progress, Watch, Watched};
 pub use io_cause::IoCause;
 use muster_common::tls::Renewing;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
@@ -51,7 +52,6 @@ use socket2::{SockRef, TcpKeepalive};
 use stream::WatchedStream;
 pub use tls::{Peer, Tls, TlsFlags};
 use tokio::net::TcpStream;
-use watch::{Progress, Watch, Watched};
 
 /// 256 KiB of an answer wait in the kernel for each client that does not read; the kernel may use twice as much. Its
 /// default is 4 MiB, or 40 GiB for ten thousand such clients. 256 KiB fill a line of 100 Mbit/s up to a round trip of
@@ -134,12 +134,17 @@ where
     let places = http2::Places::new();
     let factory = move || {
         let places = places.clone();
-        let (limits, routes, stopping, guard) = (limits.clone(), routes.clone(), stopping.clone(), guard.clone());
+        let limits = limits.clone();
+        let routes = routes.clone();
+        let stopping = stopping.clone();
+        let guard = guard.clone();
         let site = Rc::new(site.clone());
         fn_factory(move || {
             let app = || app(routes.clone(), guard.clone(), Rc::clone(&site));
             let routes = app().new_service(());
-            let (site, limits, places) = (Rc::clone(&site), limits.clone(), places.clone());
+            let site = Rc::clone(&site);
+            let limits = limits.clone();
+            let places = places.clone();
             let (stopping, own_stopping) = (stopping.clone(), stopping.clone());
             let http = HttpService::build()
                 .keep_alive(KeepAlive::Timeout(limits.keep_alive))
@@ -162,7 +167,9 @@ where
                 // It ends with the worker's thread.
                 tokio::task::spawn_local(Rc::clone(&watch).run());
                 Ok::<_, ()>(fn_service(move |stream: TcpStream| {
-                    let (http, worker, stopping) = (Rc::clone(&http), Rc::clone(&worker), own_stopping.clone());
+                    let http = Rc::clone(&http);
+                    let worker = Rc::clone(&worker);
+                    let stopping = own_stopping.clone();
                     let watched = watch.enter(stream.peer_addr().ok().map(|address| address.ip()));
                     async move {
                         let (stream, is_http2) = tokio::select! {
@@ -274,7 +281,8 @@ async fn http1<S>(http: Rc<S>, stream: WatchedStream) -> Result<(), DispatchErro
 where
     S: Service<Incoming, Response = (), Error = DispatchError>,
 {
-    let (progress, from) = (Rc::clone(&stream.progress), stream.peer.address);
+    let progress = Rc::clone(&stream.progress);
+    let from = stream.peer.address;
     // On the heap, so that its memory is free once an endless body has begun.
     let mut dispatcher = Box::pin(http.call((stream, Protocol::Http1, from)));
     let mut endless = None;

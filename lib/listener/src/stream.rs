@@ -1,8 +1,6 @@
 //! A client's connection, which tells the watch how the client gets on.
 
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -10,8 +8,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::authority::Renamer;
+use crate::idle::Progress;
 use crate::tls::{Peer, Socket};
-use crate::watch::Progress;
 
 /// The stream that actix or h2 reads and writes.
 #[derive(Debug)]

@@ -15,9 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use muster_common::tls::{
-    FileError, Renewing, {self},
-};
+use muster_common::tls::{self, FileError, Renewing};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::SingleCertAndKey;

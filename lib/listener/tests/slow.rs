@@ -5,9 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use actix_web::web::{
-    Bytes, {self},
-};
+use actix_web::web::{self, Bytes};
 use actix_web::{HttpRequest, HttpResponse, rt};
 use futures_util::{StreamExt, stream};
 use muster_listener::{Limits, Outgoing};
@@ -153,7 +151,8 @@ fn a_refused_body_is_not_read_for_ever() {
 fn an_unread_answer_is_given_up_but_not_a_slow_one() {
     let at = served(100);
     let ask = b"GET /long HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let (mut unread, mut slow) = (connect(at), connect(at));
+    let mut unread = connect(at);
+    let mut slow = connect(at);
     unread.write_all(ask).unwrap();
     slow.write_all(ask).unwrap();
     let mut read = 0;
@@ -191,7 +190,8 @@ fn silent_connections_do_not_keep_others_out() {
 fn endless_responses_leave_room_for_requests_and_end_with_their_clients() {
     let at = served(8);
     let open = || {
-        let (mut stream, mut answer) = (connect(at), Vec::new());
+        let mut stream = connect(at);
+        let mut answer = Vec::new();
         stream.write_all(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         while !answer.ends_with(b"\r\nfirst") {
             let mut byte = [0];

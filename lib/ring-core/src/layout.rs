@@ -23,9 +23,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use uuid::Uuid;
 
-use crate::placement::{
-    Candidate, {self},
-};
+use crate::placement::{self, Candidate};
 use crate::quorum::majority;
 
 /// Slots of a new ring.
@@ -45,7 +43,7 @@ impl fmt::Display for NodeNumber {
 const MAX_SLOTS: usize = 1 << 20;
 
 /// The least number of ranges in which two owners compare their records.
-pub const LEAST_RANGES: usize = 4096;
+pub const MIN_RANGES: usize = 4096;
 
 /// [`Member::settled`] of a node without data.
 pub const NO_DATA: u64 = u64::MAX;
@@ -187,7 +185,10 @@ impl Layout {
 
     /// A change that changes nothing yet.
     pub fn change(&self) -> LayoutChange {
-        let (ring, version, copies, slot_count) = (self.ring, self.version + 1, self.copies, self.slots.len());
+        let ring = self.ring;
+        let version = self.version + 1;
+        let copies = self.copies;
+        let slot_count = self.slots.len();
         LayoutChange { cluster: self.cluster, ring, version, copies, slot_count, ..LayoutChange::default() }
     }
 
@@ -218,7 +219,7 @@ impl Layout {
 
     /// One of the ranges in which two owners compare their records. A slot has one or several.
     pub fn range(&self, number: usize) -> HashRange {
-        HashRange { number, count: self.slots.len().max(LEAST_RANGES) }
+        HashRange { number, count: self.slots.len().max(MIN_RANGES) }
     }
 
     /// The ranges of a slot.
@@ -348,7 +349,8 @@ mod tests {
         assert!(after.apply(LayoutChange { slot_count: 16, ..before.change() }));
         for key in 0..1000u32 {
             let hash = before.hash(&key.to_le_bytes());
-            let (old, new) = (before.slot_of(hash), after.slot_of(hash));
+            let old = before.slot_of(hash);
+            let new = after.slot_of(hash);
             let (first, end) = before.hashes(old);
             assert!(first <= hash && end.is_none_or(|end| hash < end));
             assert_eq!(new / 4, old);
@@ -358,11 +360,11 @@ mod tests {
 
     #[test]
     fn each_hash_is_in_one_range_of_its_slot() {
-        for slots in [1, 1 << 10, LEAST_RANGES, 1 << 14] {
+        for slots in [1, 1 << 10, MIN_RANGES, 1 << 14] {
             let layout = Layout { slots: vec![Slot::default(); slots], ..Layout::default() };
             let ranges: Vec<(usize, HashRange)> =
                 (0..slots).flat_map(|slot| layout.ranges(slot).map(move |range| (slot, range))).collect();
-            assert_eq!(ranges.len(), slots.max(LEAST_RANGES));
+            assert_eq!(ranges.len(), slots.max(MIN_RANGES));
             for hash in (0..1000).map(|key: u32| layout.hash(&key.to_le_bytes())).chain([0, u64::MAX]) {
                 let (slot, range) = ranges[HashRange::of(hash, ranges.len()).number];
                 let (first, end) = range.bounds();

@@ -371,7 +371,8 @@ impl Operation {
 
     /// Everything that is known, and the new version. `None`: the version cannot be added, at least for now.
     fn written(&mut self) -> Option<Record> {
-        let (mut write, mut record) = (self.write.clone()?, self.known.clone());
+        let mut write = self.write.clone()?;
+        let mut record = self.known.clone();
         write.now = self.dot.map_or(write.now, |dot| dot.timestamp);
         let dot = record.write(write).ok();
         if self.is_in_doubt() && dot != self.dot {

@@ -58,7 +58,8 @@ impl<'a> Plan<'a> {
         let zone = |Candidate { node, zone }: &Candidate<'a>| (*zone, zone.is_empty().then_some(*node));
         let zones: BTreeMap<_, _> = candidates.iter().map(|candidate| (candidate.node, zone(candidate))).collect();
         let count = zones.values().collect::<BTreeSet<_>>().len();
-        let (spread, shares_zones) = (count.min(copies), count < zones.len());
+        let spread = count.min(copies);
+        let shares_zones = count < zones.len();
         let slots = Vec::with_capacity(current.len());
         let mut plan = Self { zones, copies, spread, shares_zones, slots, missing: BTreeMap::new() };
         for owners in current {
@@ -213,7 +214,8 @@ fn divide(total: usize, parts: &[Part]) -> Vec<usize> {
     // In units of 1/65,536 of a replica for each weight, the largest scale that does not give out too much.
     const UNIT: usize = 1 << 16;
     let sum = |scale: usize| parts.iter().map(|part| share(part, scale, UNIT)).sum::<usize>();
-    let (mut low, mut high) = (0, (total + 1) * UNIT);
+    let mut low = 0;
+    let mut high = (total + 1) * UNIT;
     while high - low > 1 {
         let middle = low.midpoint(high);
         if sum(middle) <= total { low = middle } else { high = middle }
@@ -276,7 +278,8 @@ mod tests {
         for count in 2..=nodes.len() {
             let larger = assign_to(&nodes[..count], 3, &slots);
             let loads = loads(&larger);
-            let (least, most) = (loads.values().min().unwrap(), loads.values().max().unwrap());
+            let least = loads.values().min().unwrap();
+            let most = loads.values().max().unwrap();
             assert!(loads.len() == count && most - least <= 1, "{count} nodes: {least} to {most}");
             if count > 3 {
                 assert_eq!(moved(&slots, &larger), loads[&NodeNumber(count as u32 - 1)], "only to the new node");
@@ -343,7 +346,8 @@ mod tests {
                 for one in zones {
                     let of_zone = nodes.keys().copied().filter(|node| zone(*node) == one);
                     let own: Vec<usize> = of_zone.map(|node| loads.get(&NodeNumber(node)).copied().unwrap_or(0)).collect();
-                    let (least, most) = (own.iter().min().unwrap(), own.iter().max().unwrap());
+                    let least = own.iter().min().unwrap();
+                    let most = own.iter().max().unwrap();
                     // Each node is within one replica of its share.
                     prop_assert!(most - least <= 2, "zone {one:?}: {own:?}");
                 }

@@ -21,7 +21,7 @@ use crate::record::timestamp;
 const MOVES_PER_NODE: usize = 128;
 
 /// The leader splits all slots when the average node would own fewer than this.
-const LEAST_REPLICAS: usize = 16;
+const MIN_REPLICAS: usize = 16;
 
 const MINUTE: u64 = timestamp(60_000);
 
@@ -90,7 +90,8 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
     if layout.version > 0 && layout.cluster != outlook.cluster {
         return Some(recovered(layout, outlook));
     }
-    let (copies, members) = (outlook.copies, changed_members(layout, outlook));
+    let copies = outlook.copies;
+    let members = changed_members(layout, outlook);
     let mut change = LayoutChange { cluster: outlook.cluster, copies, members, ..layout.change() };
     let mut planned = layout.clone();
     if layout.slots.is_empty() {
@@ -104,7 +105,7 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
     let members = planned.candidates().len();
     // Reports name slots by their numbers, which a split changes.
     let is_at_rest = layout.slots.iter().all(|slot| slot.next.is_none());
-    while is_at_rest && change.slot_count * copies < members * LEAST_REPLICAS {
+    while is_at_rest && change.slot_count * copies < members * MIN_REPLICAS {
         change.slot_count *= 2;
     }
     if change.slot_count != planned.slots.len() {
@@ -129,7 +130,8 @@ fn recovered(layout: &Layout, outlook: &Outlook) -> LayoutChange {
     let mut members: Vec<(NodeNumber, Member)> =
         others.map(|(number, member)| (*number, Member { left: left(member), ..member.clone() })).collect();
     let settled = layout.members.get(&survivor).map_or(layout.horizon, |member| member.settled);
-    let (id, name) = (outlook.leader, outlook.name(outlook.leader));
+    let id = outlook.leader;
+    let name = outlook.name(outlook.leader);
     members.push((survivor, Member { id, name, zone: String::new(), left: None, settled }));
     let slot = Slot { epoch: layout.version + 1, owners: vec![survivor], next: None };
     let slots = (0..layout.slots.len()).map(|at| (at, slot.clone())).collect();
@@ -221,7 +223,8 @@ pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutCha
         (Some(_), slots @ 1..) if !force => Err(Needed::Owner(slots)),
         (Some(_), 0) if !member.may_have_data() => Ok(None),
         (Some(_), _) => {
-            let (change, target) = (layout.change(), layout.target());
+            let change = layout.change();
+            let target = layout.target();
             let slots = held().map(|(at, slot)| (at, without(slot, number, &target[at], change.version))).collect();
             let forgotten = Member { settled: NO_DATA, ..member.clone() };
             Ok(Some(LayoutChange { members: vec![(number, forgotten)], slots, ..change }))
@@ -393,7 +396,8 @@ mod tests {
 
     #[test]
     fn slots_are_not_split_while_some_move() {
-        let (mut layout, many) = (Layout::default(), outlook(&ids(&Vec::from_iter(1..=200))));
+        let mut layout = Layout::default();
+        let many = outlook(&ids(&Vec::from_iter(1..=200)));
         settle(&mut layout, &ids(&[1, 2, 3]));
         assert_eq!(next_change(&layout, &many).unwrap().slot_count, 2 * FIRST_SLOTS);
         assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 3, 4]))).unwrap()));
@@ -492,7 +496,8 @@ mod tests {
     fn slots_continue_without_owners_that_are_lost() {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
-        let (before, wanted) = (layout.clone(), ids(&[1, 2, 3]));
+        let before = layout.clone();
+        let wanted = ids(&[1, 2, 3]);
         assert!(layout.apply(next_change(&layout, &outlook(&wanted)).unwrap()));
         for lost in [4, 5, 6] {
             assert!(layout.apply(forget(&layout, Uuid::from_u128(lost), true).unwrap().unwrap()));
@@ -522,7 +527,8 @@ mod tests {
 
     #[test]
     fn a_forgotten_survivor_gets_a_new_number() {
-        let (mut layout, leader) = (Layout::default(), Uuid::from_u128(2));
+        let mut layout = Layout::default();
+        let leader = Uuid::from_u128(2);
         settle(&mut layout, &ids(&[1, 2, 3]));
         settle(&mut layout, &ids(&[1, 3]));
         assert!(layout.apply(forget(&layout, leader, false).unwrap().unwrap()));

@@ -38,7 +38,8 @@ impl Consistency {
         groups: impl Iterator<Item = &'a [NodeNumber]>,
         answered: impl Fn(NodeNumber) -> bool,
     ) -> bool {
-        let (mut by_one, mut by_all) = (false, true);
+        let mut by_one = false;
+        let mut by_all = true;
         for group in groups {
             let needed = self.needed(group.len());
             let is_enough = group.iter().filter(|node| answered(**node)).count() >= needed;

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// No request may take longer. So each write is recalled for this time, unless [`MOST`] others follow it sooner.
-pub const LONGEST_REQUEST: Duration = Duration::from_secs(60);
+/// No request may take longer. So each write is recalled for this time, unless [`MAX_WRITES`] others follow it sooner.
+pub const MAX_REQUEST: Duration = Duration::from_secs(60);
 
 /// 900,000 writes take 18 MB. An owner keeps twice as many at most.
-pub const MOST: usize = 900_000;
+pub const MAX_WRITES: usize = 900_000;
 
 /// One of the attempts to apply a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ impl Recent {
 
     /// Forgets old writes. Call this now and then, so that an idle owner frees their memory.
     pub fn expire(&mut self, now: Duration) {
-        if now.saturating_sub(self.newer_since) > LONGEST_REQUEST || self.newer.len() >= MOST {
+        if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= MAX_WRITES {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
             (self.since, self.newer_since) = (self.newer_since, now);
@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_write_is_recalled_for_a_minute() {
-        let (actor, mut record) = (Actor(1), Record::default());
+        let actor = Actor(1);
+        let mut record = Record::default();
         record
             .write(Write { id: 7, is_repeated: false, actor, now: 1, seen: None, value: None, content_type: None })
             .unwrap();
@@ -139,8 +140,8 @@ mod tests {
     fn an_owner_without_room_knows_that_it_has_forgotten() {
         let mut recent = Recent::new(AT(0));
         recent.vote(attempt(0, 0, 0), AT(1));
-        (1..=2 * MOST as u64).for_each(|write| _ = recent.vote(attempt(write, 0, 0), AT(2)));
-        assert_eq!(recent.older.len() + recent.newer.len(), MOST + 1);
+        (1..=2 * MAX_WRITES as u64).for_each(|write| _ = recent.vote(attempt(write, 0, 0), AT(2)));
+        assert_eq!(recent.older.len() + recent.newer.len(), MAX_WRITES + 1);
         assert_eq!(recent.recall(attempt(0, 1, 2), AT(3)), Recall::Unsure);
     }
 }

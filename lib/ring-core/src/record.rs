@@ -396,7 +396,8 @@ mod tests {
 
     #[test]
     fn a_tombstone_beside_a_value_is_kept() {
-        let (none, value) = (Some(VersionVector::default()), Some(Bytes::from_static(b"red")));
+        let none = Some(VersionVector::default());
+        let value = Some(Bytes::from_static(b"red"));
         let mut record = Record::default();
         record.write(Write { value, ..write(1, 1, none.clone()) }).unwrap();
         record.write(write(2, 2, none)).unwrap();
@@ -424,7 +425,8 @@ mod tests {
 
     #[test]
     fn two_versions_of_one_write_count_once() {
-        let (mut one, mut other) = (Record::default(), Record::default());
+        let mut one = Record::default();
+        let mut other = Record::default();
         one.write(write(7, 1, None)).unwrap();
         other.write(write(7, 2, None)).unwrap();
         one.merge(&other);

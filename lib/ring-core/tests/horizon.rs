@@ -65,7 +65,8 @@ impl World {
     }
 
     fn write(&mut self, at: usize, id: u64, value: Option<Bytes>, seen: Option<VersionVector>) {
-        let (actor, now) = (Actor(at as u64), self.timestamp(at));
+        let actor = Actor(at as u64);
+        let now = self.timestamp(at);
         let write = Write { id, is_repeated: false, actor, now, seen, value, content_type: None };
         let copy = &mut self.owners[at].copy;
         copy.record.write(write.clone()).unwrap();
@@ -96,7 +97,8 @@ impl World {
         let first = (self.timestamp(at), (0..OWNERS).filter(|peer| *peer != at).collect());
         let (began, mut peers) = self.owners[at].round.take().unwrap_or(first);
         let peer = peers.pop().unwrap();
-        let (own, theirs) = (self.owners[at].copy.clone(), self.owners[peer].copy.clone());
+        let own = self.owners[at].copy.clone();
+        let theirs = self.owners[peer].copy.clone();
         let is_done = match self.owners[at].is_away || self.owners[peer].is_away {
             true => self.flaw == Some(Flaw::AbsentOwnersIgnored),
             false => self.receive(at, &theirs) && self.receive(peer, &own),
@@ -151,7 +153,8 @@ impl World {
 
 /// Runs a schedule. Returns how often tombstones were removed during the faults.
 fn run(seed: u64, flaw: Option<Flaw>) -> Result<u64, String> {
-    let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World { flaw, ..World::default() });
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut world = World { flaw, ..World::default() };
     world.layout.slots = vec![Slot { owners: (0..).map(NodeNumber).take(OWNERS).collect(), ..Slot::default() }];
     world.plan();
     for step in 0..800 {

@@ -321,8 +321,11 @@ impl World {
                 }
             }
             let Some(output) = running.operation.poll() else { return };
-            let (me, id, is_write) = (running.coordinator, running.id, self.events[running.id].is_write);
-            let (epoch, first_sent) = (running.operation.epoch(), running.first_sent);
+            let me = running.coordinator;
+            let id = running.id;
+            let is_write = self.events[running.id].is_write;
+            let epoch = running.operation.epoch();
+            let first_sent = running.first_sent;
             let request = Request {
                 operation: id,
                 first_sent,
@@ -485,7 +488,8 @@ impl World {
         let Some(running) = self.running.get_mut(attempt) else { return };
         match self.random.random_range(0..3) {
             0 if self.last[&running.id] == *attempt => {
-                let (id, first_sent) = (running.id, running.first_sent);
+                let id = running.id;
+                let first_sent = running.first_sent;
                 self.repeat(id, first_sent, at);
             }
             1 => running.operation.hurry(),
@@ -540,7 +544,8 @@ fn is_linearizable(events: &[Event]) -> bool {
 /// Runs schedules until one fails, and returns its seed. Also counts moves and answers, so that a test without them
 /// fails.
 fn first_failure(seeds: std::ops::Range<u64>, broken: Broken) -> (Option<u64>, usize, usize) {
-    let (mut moves, mut answered) = (0, 0);
+    let mut moves = 0;
+    let mut answered = 0;
     for seed in seeds {
         let mut world = World::new(seed, broken);
         world.run();

@@ -24,9 +24,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::plan::{
-    Outlook, Report, Wanted, {self},
-};
+use muster_ring_core::plan::{self, Outlook, Report, Wanted};
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{
     Actor, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Slot, Step, Write,
@@ -98,7 +96,8 @@ impl Run {
                 self.read.insert(client.to_owned(), (copy, self.layout.horizon));
             }
             ["merge", from, to] => {
-                let (delayed, horizon) = (self.read.get(from).cloned(), self.layout.horizon);
+                let delayed = self.read.get(from).cloned();
+                let horizon = self.layout.horizon;
                 let (copy, then) = delayed.unwrap_or_else(|| (self.copy(number(from)).clone(), horizon));
                 if copy.may_be_deleted(then, horizon) {
                     return "refused: the value may have been deleted\n".to_owned();
@@ -137,7 +136,8 @@ impl Run {
 
     fn write(&mut self, node: &str, value: &str) -> Write {
         self.now += MINUTE;
-        let (actor, value) = (Actor(number(node).0.into()), (value != "-").then(|| Bytes::from(value.to_owned())));
+        let actor = Actor(number(node).0.into());
+        let value = (value != "-").then(|| Bytes::from(value.to_owned()));
         Write { id: self.now, is_repeated: false, actor, now: self.now, seen: None, value, content_type: None }
     }
 
@@ -163,7 +163,9 @@ impl Run {
     fn progress(&self) -> String {
         let Layout { version, slots, horizon, .. } = &self.layout;
         let at = |step| slots.iter().flat_map(|slot| &slot.next).filter(|next| next.step == step).count();
-        let (fill, switch, horizon) = (at(Step::Fill), at(Step::Switch), horizon / MINUTE);
+        let fill = at(Step::Fill);
+        let switch = at(Step::Switch);
+        let horizon = horizon / MINUTE;
         let readers = list(self.slot().readers().iter().map(name));
         let writers = Vec::from_iter(self.slot().writers().map(|group| list(group.iter().map(name)))).join(" and ");
         format!("layout {version}: {fill} fill, {switch} switch, horizon {horizon}; read {readers}, write {writers}\n")
@@ -186,7 +188,8 @@ impl Run {
         };
         let coordinator = Coordinator { me, away: BTreeSet::new() };
         let mut operation = Operation::new(coordinator, self.slot().clone(), consistency, write);
-        let (mut out, mut sent) = (String::new(), VecDeque::new());
+        let mut out = String::new();
+        let mut sent = VecDeque::new();
         loop {
             while let Some(output) = operation.poll() {
                 match output {
@@ -204,7 +207,8 @@ impl Run {
                 }
             }
             let Some((round, call, to, record)) = sent.pop_front() else { return out };
-            let (is_away, own) = (self.away.contains(&to), self.copy(to));
+            let is_away = self.away.contains(&to);
+            let own = self.copy(to);
             let (reply, text) = match record {
                 _ if is_away => (Reply::Failed, "no answer".to_owned()),
                 Some(record) if call == "store" || record.vector().covers_all(own.vector()) => {
@@ -225,7 +229,8 @@ fn transcripts_match() {
     let scripts = Vec::from_iter(std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
     assert!(scripts.len() >= 5, "only {} scripts were found", scripts.len());
     for path in scripts {
-        let (written, mut run) = (std::fs::read_to_string(&path).unwrap(), Run::default());
+        let written = std::fs::read_to_string(&path).unwrap();
+        let mut run = Run::default();
         let mut given = String::new();
         for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
             given += &format!("{line}\n");
@@ -243,7 +248,8 @@ fn joins_move_little_and_leave_equal_shares() {
         run.command("members n1 n2 n3");
         run.plan();
         for size in sizes {
-            let (joining, mut copied) = (size - run.wanted.len(), 0);
+            let joining = size - run.wanted.len();
+            let mut copied = 0;
             run.wanted = (0..size).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
             while run.plan() {
                 let is_copied = |slot: &&Slot| slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);

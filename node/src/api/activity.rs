@@ -33,7 +33,8 @@ struct Tally {
 impl Tally {
     /// Their number and their mean time in milliseconds.
     fn take(&self) -> (f64, Option<f64>) {
-        let (count, micros) = (self.count.swap(0, Relaxed) as f64, self.micros.swap(0, Relaxed) as f64);
+        let count = self.count.swap(0, Relaxed) as f64;
+        let micros = self.micros.swap(0, Relaxed) as f64;
         (count, (count > 0.0).then(|| (micros / count).round() / 1_000.0))
     }
 }
@@ -54,7 +55,8 @@ impl Recorder {
 pub(super) async fn record(app: Weak<AppState>) {
     let mut last: Option<(Instant, u64)> = None;
     while let Some(app) = app.upgrade() {
-        let (now, revision) = (Instant::now(), app.keyspace.revision());
+        let now = Instant::now();
+        let revision = app.keyspace.revision();
         if let Some((then, before)) = last.replace((now, revision)) {
             let rate = |count: f64| (10.0 * count / (now - then).as_secs_f64()).round() / 10.0;
             let ((reads, read_ms), (_, write_ms)) = (app.activity.reads.take(), app.activity.writes.take());

@@ -45,7 +45,7 @@ pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 
 /// A request that does not count as one in flight while it waits for its client or for other writes.
 #[derive(Debug)]
-pub(crate) struct Aside<'a> {
+pub(crate) struct WaitPermit<'a> {
     in_flight: &'a AtomicUsize,
     waiting: Option<Share>,
 }
@@ -83,13 +83,13 @@ impl Admission {
     }
 
     /// Sets a request aside while its client sends. The number of connections bounds these.
-    pub(crate) fn await_client(&self) -> Aside<'_> {
+    pub(crate) fn await_client(&self) -> WaitPermit<'_> {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        Aside { in_flight: &self.in_flight, waiting: None }
+        WaitPermit { in_flight: &self.in_flight, waiting: None }
     }
 
     /// Sets a request aside while it waits for writes of other clients.
-    pub(crate) fn await_others(&self, client: Remote) -> Result<Aside<'_>, Overloaded> {
+    pub(crate) fn await_others(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
         let waiting = self.waiting.take(client, 1)?;
         let mut aside = self.await_client();
         aside.waiting = Some(waiting);
@@ -118,7 +118,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Aside<'_> {
+impl WaitPermit<'_> {
     /// Counts the request as one in flight again.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ impl Aside<'_> {
     }
 }
 
-impl Drop for Aside<'_> {
+impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         // The request's `InFlight` subtracts it again.
         self.in_flight.fetch_add(1, Ordering::Relaxed);

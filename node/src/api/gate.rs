@@ -7,12 +7,10 @@
 //! - Each check uses the users as this node has them at that moment. So a watch ends when its permission does.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
 //! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::access) it.
-//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::get_in_touch) before it
+//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::await_leader_contact) before it
 //!   checks a write.
 
-use std::fmt::{
-    Display, {self},
-};
+use std::fmt::{self, Display};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,9 +22,7 @@ use muster_listener::{Peer, Remote};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::login::{
-    Login, Logins, {self},
-};
+use super::login::{self, Login, Logins};
 use crate::model::access::Needs;
 use crate::model::users::{Permission, UserChange, Users};
 use crate::model::{

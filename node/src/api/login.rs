@@ -16,9 +16,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use muster_cluster::world;
 use muster_listener::{Budget, Holder, Remote, Share};
 use parking_lot::Mutex;
-use ring::hmac::{
-    HMAC_SHA256, {self},
-};
+use ring::hmac::{self, HMAC_SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -29,14 +27,14 @@ use crate::model::users::{Users, fingerprint};
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
 /// A hash from a client may have up to 2^14 rounds, which take a second.
-const HIGHEST_COST: u32 = 14;
+const MAX_COST: u32 = 14;
 /// bcrypt ignores the rest of a longer password.
-const LONGEST_PASSWORD: usize = 72;
+const MAX_PASSWORD: usize = 72;
 /// The budget of logins that wait for their check. Beyond it, the node refuses them.
-const MOST_WAITING: usize = 256;
+const MAX_WAITING: usize = 256;
 const REMEMBERED: Duration = Duration::from_secs(300);
 /// 16,384 proofs are remembered. Beyond that, a node checks them again.
-const MOST_REMEMBERED: usize = 1 << 14;
+const MAX_REMEMBERED: usize = 1 << 14;
 
 /// A user whose proof was right.
 #[derive(Debug, Clone)]
@@ -90,14 +88,15 @@ impl Logins {
             pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
             threads: Arc::new(Semaphore::new(threads)),
             thread_count: threads,
-            waiting: Budget::new(MOST_WAITING),
+            waiting: Budget::new(MAX_WAITING),
             queues: Mutex::default(),
         }
     }
 
     /// The user of a proof that was checked lately.
     pub(super) fn recall(&self, proof: &[u8], users: &Users) -> Option<Login> {
-        let (key, now) = (hmac::sign(&self.pepper, proof), Instant::now());
+        let key = hmac::sign(&self.pepper, proof);
+        let now = Instant::now();
         let mut remembered = self.remembered.lock();
         let (login, end) =
             remembered.get_mut(key.as_ref()).filter(|(login, end)| now < *end && login.is_current(users))?;
@@ -112,10 +111,11 @@ impl Logins {
     }
 
     fn remember(&self, proof: &[u8], login: &Login) {
-        let (mut remembered, now) = (self.remembered.lock(), Instant::now());
-        if remembered.len() >= MOST_REMEMBERED {
+        let mut remembered = self.remembered.lock();
+        let now = Instant::now();
+        if remembered.len() >= MAX_REMEMBERED {
             // This keeps those that were used in the last minute, up to half of the room.
-            let mut room = 0..MOST_REMEMBERED / 2;
+            let mut room = 0..MAX_REMEMBERED / 2;
             remembered.retain(|_, (_, end)| now + REMEMBERED < *end + Duration::from_secs(60) && room.next().is_some());
         }
         remembered.insert(hmac::sign(&self.pepper, proof).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
@@ -125,9 +125,11 @@ impl Logins {
     pub(super) fn check_token(&self, proof: &[u8], users: &Users) -> Option<Login> {
         let (claim, signature) =
             str::from_utf8(after_scheme(proof, "Bearer ").unwrap_or(proof)).ok()?.split_once('.')?;
-        let (claim, signature) = (URL_SAFE_NO_PAD.decode(claim).ok()?, URL_SAFE_NO_PAD.decode(signature).ok()?);
+        let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         let (end, name) = claim.split_first_chunk()?;
-        let (end, name) = (u64::from_be_bytes(*end), str::from_utf8(name).ok()?);
+        let end = u64::from_be_bytes(*end);
+        let name = str::from_utf8(name).ok()?;
         let signer = users.users.get(name)?.secrets.signer;
         hmac::verify(&hmac::Key::new(HMAC_SHA256, &signer), &claim, &signature).ok()?;
         let login = (world::wall_clock().as_secs() <= end >> 1).then(|| Login {
@@ -165,14 +167,15 @@ impl Logins {
         }
         let proof = basic_proof(name, password);
         let secrets = users.users.get(name).map(|user| &user.secrets);
-        let (password, hash) = (password.to_owned(), secrets.and_then(|secrets| secrets.hash.clone()));
+        let password = password.to_owned();
+        let hash = secrets.and_then(|secrets| secrets.hash.clone());
         let check = move || {
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
                 // This takes as long, so the time does not tell which users exist.
                 None => bcrypt::hash(&password, COST).is_ok_and(|_| false),
             };
-            (is_right && password.len() <= LONGEST_PASSWORD, turn)
+            (is_right && password.len() <= MAX_PASSWORD, turn)
         };
         let (is_right, _turn) = world::spawn_blocking(check).await.map_err(|_| Denial::Overloaded)?;
         let login = secrets.filter(|_| is_right).map(|secrets| Login {
@@ -186,7 +189,7 @@ impl Logins {
 
     /// Hashes a new password.
     pub(super) async fn hash(&self, password: String) -> Result<String, Denial> {
-        if !(1..=LONGEST_PASSWORD).contains(&password.len()) {
+        if !(1..=MAX_PASSWORD).contains(&password.len()) {
             return Err(Denial::Invalid("a password has 1 to 72 bytes"));
         }
         // Only administrators set passwords. They share one queue.
@@ -235,8 +238,7 @@ fn after_scheme<'a>(proof: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
 /// Checks a hash that a client has made, in base64.
 pub(super) fn given_hash(text: &str) -> Result<String, Denial> {
     let hash = STANDARD.decode(text).ok().and_then(|hash| String::from_utf8(hash).ok());
-    let is_valid =
-        |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= HIGHEST_COST);
+    let is_valid = |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= MAX_COST);
     hash.filter(is_valid)
         .ok_or(Denial::Invalid("`hashedPassword` must be a bcrypt hash with a cost of at most 14, in base64"))
 }

@@ -17,7 +17,7 @@ use muster_client::http::Credentials;
 use muster_common::flags::count;
 use muster_listener::TlsFlags;
 use uuid::Uuid;
-pub use value::{LARGEST_VALUE, LONGEST_NAME, Listen};
+pub use value::{Listen, MAX_NAME, MAX_VALUE};
 
 use crate::model::settings;
 

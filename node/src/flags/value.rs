@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use muster_api::quantity::Size;
 
 /// 16 MiB: a value travels in one log entry, and an entry must fit one frame between peers.
-pub const LARGEST_VALUE: u64 = 16 << 20;
+pub const MAX_VALUE: u64 = 16 << 20;
 /// 64: the longest label in DNS has 63 bytes, and a column on a screen fits it.
-pub const LONGEST_NAME: usize = 64;
+pub const MAX_NAME: usize = 64;
 
 /// Where clients connect.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,8 +68,8 @@ fn is_host(text: &str) -> bool {
 
 /// The name of a node, a cluster or a zone.
 pub(super) fn name(text: &str) -> Result<String, String> {
-    if text.is_empty() || text.len() > LONGEST_NAME {
-        return Err(format!("a name has 1 to {LONGEST_NAME} bytes, and this one has {}", text.len()));
+    if text.is_empty() || text.len() > MAX_NAME {
+        return Err(format!("a name has 1 to {MAX_NAME} bytes, and this one has {}", text.len()));
     }
     if text.chars().any(char::is_control) {
         return Err("a name is printable text without line breaks and other control characters".to_owned());
@@ -89,8 +89,8 @@ pub(super) fn zone(text: &str) -> Result<String, String> {
 pub(super) fn value_size(text: &str) -> Result<Size, String> {
     let size: Size = text.parse().map_err(|error| format!("{error}"))?;
     match size.0 {
-        1..=LARGEST_VALUE => Ok(size),
-        _ => Err(format!("must be between 1B and {}", Size(LARGEST_VALUE))),
+        1..=MAX_VALUE => Ok(size),
+        _ => Err(format!("must be between 1B and {}", Size(MAX_VALUE))),
     }
 }
 
@@ -104,7 +104,7 @@ pub(super) fn mebibyte(text: &str) -> Result<Size, String> {
 pub(super) fn host_name() -> String {
     let told = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let mut fit: String = told.trim().chars().filter(|c| !c.is_control()).collect();
-    while fit.len() > LONGEST_NAME {
+    while fit.len() > MAX_NAME {
         fit.pop();
     }
     if fit.is_empty() { "node".to_owned() } else { fit }

@@ -14,7 +14,7 @@ use super::gossip::GossipError;
 use crate::members::route;
 
 /// How often a node checks its address: about as often as others would declare it dead.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The same with a name to resolve. All nodes ask the same name server, and one question may become ten there.
 const ASK: Duration = Duration::from_secs(5);
 /// How long a start waits for a registry or a name server. There may be no network yet, and the address is checked
@@ -68,7 +68,7 @@ impl Context {
     /// resolves to another one, or the first member on another machine was found. The others' addresses do not count,
     /// because they may be changing as well.
     pub(crate) async fn moved(&self, bound: IpAddr, before: Place) -> Place {
-        let pause = if self.flags.advertise.is_some() { ASK } else { LOOK };
+        let pause = if self.flags.advertise.is_some() { ASK } else { POLL_INTERVAL };
         loop {
             sleep(pause).await;
             // A name that does not resolve now will do so again.
@@ -184,7 +184,7 @@ async fn has_address(name: &str, bound: IpAddr) -> Result<(), GossipError> {
     warn!("{why}; trying again for {} s", NAMED.as_secs());
     let again = async {
         while resolve(name, bound).await.is_err() {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(NAMED, again).await.map_err(|_| GossipError::Advertise(format!("{why}; name one that others can reach")))

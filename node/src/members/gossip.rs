@@ -5,9 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, StampFile, View};
-use muster_cluster::swim::{
-    Report, {self},
-};
+use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;

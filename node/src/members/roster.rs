@@ -212,7 +212,8 @@ mod tests {
     fn cards_of_two_releases_are_understood() {
         let old = Card { name: "n1".into(), ..Card::default() };
         let vote = FounderVote { expects: 3, supports: None };
-        let (fields, vote_bytes) = (postcard::to_stdvec(&old).unwrap(), postcard::to_stdvec(&vote).unwrap());
+        let fields = postcard::to_stdvec(&old).unwrap();
+        let vote_bytes = postcard::to_stdvec(&vote).unwrap();
         // 2.2, and 2.6 without and with a vote.
         assert_eq!(Card::decode(&fields), Some(old.clone()));
         assert_eq!(Card::decode(&[&fields[..], &[1]].concat()), Some(old.clone()));

@@ -5,12 +5,8 @@
 //! folder first. After a crash, the next start moves the rest. Files that do not belong to the node stay: keys, a file
 //! with flags, the `lost+found` of a volume.
 
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Write, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Component, Path};
 
 use uuid::Uuid;
@@ -60,7 +56,8 @@ pub fn finish(dir: &Path) -> io::Result<()> {
     let into = dir.join(name);
     fs::create_dir_all(&into)?;
     for name in OURS {
-        let (here, there) = (dir.join(name), into.join(name));
+        let here = dir.join(name);
+        let there = into.join(name);
         // After a crash, the identity in `dir` may already be the new one.
         if here.try_exists()? && !there.try_exists()? {
             fs::rename(here, there)?;
@@ -82,7 +79,8 @@ fn sync(dir: &Path) -> io::Result<()> {
 /// Fuzzing: with any bytes as the note, all data stays in the data dir.
 #[cfg(test)]
 pub(crate) fn take_any(dir: &Path, note: &[u8]) {
-    let (data, outside) = (dir.join("data"), dir.join("outside"));
+    let data = dir.join("data");
+    let outside = dir.join("outside");
     for dir in [&data, &outside] {
         let _: io::Result<()> = fs::remove_dir_all(dir);
         fs::create_dir_all(dir).unwrap();
@@ -138,7 +136,8 @@ mod tests {
         assert_eq!(names(&dir.join(folder)), set(&OURS));
         let stays = ["lock", "keys", "muster.toml", "lost+found", "set-aside-before"];
         assert_eq!(left, set(&[&stays[..], &[folder, "identity.json"]].concat()));
-        let (old, new) = (Identity::open(&dir.join(folder), true).unwrap(), Identity::open(dir, true).unwrap());
+        let old = Identity::open(&dir.join(folder), true).unwrap();
+        let new = Identity::open(dir, true).unwrap();
         assert!(new.id() != old.id() && new.joins() && !old.joins());
         assert_eq!((new.peers(), old.peers()), (&[PEER.to_owned()][..], &[PEER.to_owned()][..]));
     }

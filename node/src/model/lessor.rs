@@ -23,7 +23,7 @@ use super::LeaseId;
 /// Five minutes. Clients renew a longer lease so seldom that the log can take each renewal.
 const LONG: Duration = Duration::from_secs(300);
 /// Three hundred years, more than etcd allows. A longer time could overflow the clock.
-const LONGEST: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
+const MAX_TTL: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
 /// How often the caller of [`Lessor::handle_contact`] checks that the cluster works.
 pub const CONTACT_INTERVAL: Duration = Duration::from_millis(200);
 /// A longer gap between two contacts is an outage. It leaves 300 ms for a round trip to the voters.
@@ -58,7 +58,7 @@ pub struct Timer {
 impl Timer {
     /// Starts the time of a lease whose last entry in the log has this stamp.
     pub fn new(ttl: Duration, is_of_a_key: bool, stamp_ms: u64, now: Instant) -> Self {
-        let ttl = ttl.min(LONGEST);
+        let ttl = ttl.min(MAX_TTL);
         Self { ttl, is_logged: is_of_a_key || ttl >= LONG, deadline: now + ttl, stamp_ms, was_postponed: false }
     }
 
@@ -162,8 +162,12 @@ mod tests {
     #[test]
     fn the_scenario_is_as_reviewed() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/lessor.txt");
-        let (written, start) = (std::fs::read_to_string(path).unwrap(), Instant::now());
-        let (mut lessor, mut now, mut stamp_ms, mut given) = (Lessor::default(), start, 0, String::new());
+        let written = std::fs::read_to_string(path).unwrap();
+        let start = Instant::now();
+        let mut lessor = Lessor::default();
+        let mut now = start;
+        let mut stamp_ms = 0;
+        let mut given = String::new();
         let seconds = |text: &str| Duration::from_secs(text.parse().unwrap());
         for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
             given += &format!("{line}\n");

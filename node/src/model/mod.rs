@@ -26,5 +26,5 @@ pub use keys::Keys;
 pub use muster_api::lease::LeaseId;
 pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
-pub use txn::{Compare, Field, Ran, Step, StepResult, Txn, TxnResult};
+pub use txn::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
 pub use version::ClusterVersion;

@@ -25,14 +25,14 @@ const DEFAULT_VOTERS: usize = 5;
 /// Five minutes: longer than a reboot or an upgrade.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
 /// One second: several elections, or the restart of a process. With less than that, every crash would replace a voter.
-const SHORTEST_REPLACE_AFTER: Duration = Duration::from_secs(1);
+const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// One hour: a client that was away for longer reads the keys again.
 const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
 /// 1 GiB: more than a minute of writes at the highest rate.
 pub const DEFAULT_HISTORY_SIZE: u64 = 1 << 30;
 /// 1 MiB. The history has at least one file of up to 4 MiB anyway.
-pub const SMALLEST_HISTORY: u64 = 1 << 20;
+pub const MIN_HISTORY: u64 = 1 << 20;
 
 /// How long the history keeps a revision.
 pub fn history_keep(configuration: &BTreeMap<String, String>) -> Duration {
@@ -53,16 +53,16 @@ pub fn voters(configuration: &BTreeMap<String, String>) -> usize {
 pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
     let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
     // Releases up to 2.2 accepted less.
-    span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(SHORTEST_REPLACE_AFTER))
+    span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(MIN_REPLACE_AFTER))
 }
 
 /// Parses the value of `replace_after`. The error names the minimum.
 pub fn parse_replace_after(text: &str) -> Result<Span, String> {
     let span: Span = text.parse().map_err(|error| format!("{error}"))?;
-    if span.0 < SHORTEST_REPLACE_AFTER {
+    if span.0 < MIN_REPLACE_AFTER {
         return Err(format!(
             "must be at least {}, so that a voter that restarts is not replaced",
-            Span(SHORTEST_REPLACE_AFTER)
+            Span(MIN_REPLACE_AFTER)
         ));
     }
     Ok(span)

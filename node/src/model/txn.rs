@@ -75,7 +75,7 @@ pub enum Step {
 
 /// The effects of a transaction. The results of its reads follow from them and from the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
+pub struct TxnOutcome {
     /// The revision that it took, or else the one at which it read.
     pub revision: u64,
     /// The branches that it took, see [`Txn::choose`].
@@ -84,7 +84,7 @@ pub struct Ran {
     pub existed: Vec<u64>,
 }
 
-impl Ran {
+impl TxnOutcome {
     /// Whether one of these first steps has changed a key.
     pub fn changes(&self, steps: &[&Step]) -> bool {
         steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)

@@ -21,9 +21,9 @@ use super::Keys;
 use super::keys::Span;
 
 /// 1 MiB for all users and roles, because each change writes all of them. That is room for 5,000 of each.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 /// The longest name of a user or a role, in bytes.
-const LONGEST_NAME: usize = 255;
+const MAX_NAME: usize = 255;
 
 /// All users and roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +96,7 @@ pub enum UserChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum UserError {
-    #[error("the name of a user or a role has 1 to {LONGEST_NAME} bytes")]
+    #[error("the name of a user or a role has 1 to {MAX_NAME} bytes")]
     InvalidName,
     #[error("there is no such user")]
     NoUser,
@@ -130,10 +130,7 @@ impl Users {
     pub fn changed(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
         changes.iter().try_for_each(|change| self.apply(change.clone()))?;
         self.changes += 1;
-        postcard::to_stdvec(&self)
-            .is_ok_and(|bytes| bytes.len() <= MOST_BYTES)
-            .then_some(self)
-            .ok_or(UserError::TooMany)
+        postcard::to_stdvec(&self).is_ok_and(|bytes| bytes.len() <= MAX_BYTES).then_some(self).ok_or(UserError::TooMany)
     }
 
     fn apply(&mut self, change: UserChange) -> Result<(), UserError> {
@@ -141,7 +138,7 @@ impl Users {
             AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, RevokeRole, SetPassword,
         };
         match change {
-            AddUser(name, _) | AddRole(name) if !(1..=LONGEST_NAME).contains(&name.len()) => {
+            AddUser(name, _) | AddRole(name) if !(1..=MAX_NAME).contains(&name.len()) => {
                 return Err(UserError::InvalidName);
             }
             DeleteUser(name) | DeleteRole(name) if self.enabled && name == ROOT => return Err(UserError::RootMustStay),

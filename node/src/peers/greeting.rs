@@ -10,9 +10,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::PeerStream;
-use super::frame::{
-    FrameReader, {self},
-};
+use super::frame::{self, FrameReader};
 
 /// A peer sends its [`Hello`] at once. A connection that stays silent for so long is not from a peer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);

@@ -62,8 +62,9 @@ enum Finding {
 /// Runs until the node stops.
 pub(super) async fn run(mut election: Election, mut context: Context) {
     let view = context.view.clone();
-    let (mut leadership, mut roster, mut membership) =
-        (view.leadership(), view.roster.clone(), view.raft.server_metrics());
+    let mut leadership = view.leadership();
+    let mut roster = view.roster.clone();
+    let mut membership = view.raft.server_metrics();
     if view.eligibility.clone().wait_for(|now| now.may_campaign).await.is_err() {
         return;
     }
@@ -252,7 +253,8 @@ impl Known {
             if !self.asked.insert(peer) {
                 continue;
             }
-            let (calls, findings) = (context.calls.clone(), findings.clone());
+            let calls = context.calls.clone();
+            let findings = findings.clone();
             tokio::spawn(async move {
                 let reached = calls.call(peer, Call::Ping, patience).await.is_ok();
                 let _: Result<_, _> = findings.send(Finding::Reach(peer, reached)).await;
@@ -271,7 +273,8 @@ fn perform(context: &Context, output: Output, findings: &mpsc::Sender<Finding>, 
     match output {
         Output::Send { to, message } => {
             let calls = context.calls.clone();
-            let (findings, patience) = (findings.clone(), context.config.lease);
+            let findings = findings.clone();
+            let patience = context.config.lease;
             tokio::spawn(async move {
                 if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), patience).await {
                     let _: Result<_, _> = findings.send(Finding::Reach(to, false)).await;

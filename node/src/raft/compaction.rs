@@ -15,7 +15,7 @@ use super::types::Raft;
 use crate::storage::{DiskSpace, DiskState, Storage};
 
 /// How often the size of the log is checked.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When to compact.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +56,7 @@ pub(crate) async fn run(raft: Raft, storage: Arc<Storage>, snapshots: Progress, 
     let log = storage.log();
     let mut disk = storage.disk();
     let mut full = disk.clone();
-    let mut ticks = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     loop {
         // A disk that becomes full needs the space at once.
         let was_full = disk.borrow_and_update().space != DiskSpace::Ok;

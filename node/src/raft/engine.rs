@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::{ClusterView, Compaction, StartError};
 
 /// Rarer heartbeats would save little, and other parts of the node take a silence of half a second for a fault.
-const LONGEST_CALM: Duration = Duration::from_millis(250);
+const MAX_CALM: Duration = Duration::from_millis(250);
 /// A voter syncs its pending entries and then its vote, twice. This is enough for syncs of a second.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,7 +45,7 @@ impl Options {
 
     /// The interval between heartbeats while all followers answer. Heartbeats are most of an idle node's work.
     fn calm_heartbeat(&self) -> Duration {
-        (self.heartbeat * 2).min(self.election_timeout / 3).min(LONGEST_CALM).max(self.heartbeat)
+        (self.heartbeat * 2).min(self.election_timeout / 3).min(MAX_CALM).max(self.heartbeat)
     }
 
     /// A node is alive if it acknowledged a heartbeat this recently: within a second, or several heartbeats where these

@@ -9,7 +9,7 @@ use super::transfer::Transfer;
 use crate::storage::DiskSpace;
 
 /// How often a node with a bad disk, or a removed node, checks whether it leads.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between two tries. Where every disk is bad, each node evicts itself in turn, and each transfer stops
 /// writes for milliseconds.
 const PAUSE: Duration = Duration::from_secs(15);
@@ -19,10 +19,12 @@ pub(super) async fn run(transfer: Transfer) {
     let view = &transfer.view;
     let mut tried: Option<Instant> = None;
     let mut hung = false;
-    let (mut space, mut configuration, mut pause) = (view.disk.clone(), view.configuration(), LOOK);
+    let mut space = view.disk.clone();
+    let mut configuration = view.configuration();
+    let mut pause = POLL_INTERVAL;
     loop {
         tokio::select! {
-            () = tokio::time::sleep(std::mem::replace(&mut pause, LOOK)) => {}
+            () = tokio::time::sleep(std::mem::replace(&mut pause, POLL_INTERVAL)) => {}
             Ok(()) = space.changed() => {}
             Ok(()) = configuration.changed() => {}
         }

@@ -12,9 +12,7 @@ use super::wire::{AdminCall, Answer, Call, DiskReport, FollowerState, PeerRecord
 use super::{rollback, snapshot_stream};
 use crate::fuzz::same_again;
 use crate::model::{Operation, Write};
-use crate::peers::frame::{
-    FrameReader, {self},
-};
+use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{Hello, Welcome};
 
 /// Reads the bytes as frames of every type that a connection may carry.

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn a_commit_index_waits_and_travels_with_the_next_entries() {
-        let (mut held, start) = (Held::default(), Instant::now());
+        let mut held = Held::default();
+        let start = Instant::now();
         assert!(held.due().is_none() && held.take().is_none());
         assert_eq!(seen(held.pass(request(1, 1), start)), Some((1, Some(1))));
         assert_eq!(held.due(), None);

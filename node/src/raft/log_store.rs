@@ -9,9 +9,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{
-    BoxStream, Stream, TryStreamExt, {self},
-};
+use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
 use muster_cluster::world::spawn_blocking;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;

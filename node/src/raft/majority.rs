@@ -135,7 +135,8 @@ impl Voter {
     /// Asks the voter whether it follows this leader. The request also brings the commit index, because readers on the
     /// voter may wait for it.
     async fn follows(&mut self, leader: &Leader) -> bool {
-        let (vote, leader_commit) = (leader.vote, Some(leader.committed));
+        let vote = leader.vote;
+        let leader_commit = Some(leader.committed);
         let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit, entries: Vec::new() };
         let stream = self.stream.clone();
         self.turn.ask(|| follows(stream, request).boxed()).await
@@ -220,7 +221,8 @@ mod tests {
 
     #[test]
     fn a_request_confirms_only_if_it_completes_a_majority() {
-        let (three, other) = (leader([nodes([0, 1, 2])]), NodeId(Uuid::from_u128(1)));
+        let three = leader([nodes([0, 1, 2])]);
+        let other = NodeId(Uuid::from_u128(1));
         assert_eq!(three.confirmed_by(other, 1), Some(9));
         assert_eq!(three.confirmed_by(other, 2), None, "it may have elected another leader");
         assert_eq!(three.confirmed_by(NodeId(Uuid::from_u128(8)), 1), None, "a learner");
@@ -232,7 +234,8 @@ mod tests {
 
     /// How often a voter with this response time is asked in 10,000 rounds of 2 ms.
     async fn asked(takes: Duration) -> u32 {
-        let (mut turn, asked) = (Turn::new(), Arc::new(AtomicU32::new(0)));
+        let mut turn = Turn::new();
+        let asked = Arc::new(AtomicU32::new(0));
         for _ in 0..10_000 {
             let question = || {
                 asked.fetch_add(1, Ordering::Relaxed);

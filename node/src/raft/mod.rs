@@ -64,9 +64,7 @@ use full_disks::FullDisks;
 use leadership::Contact;
 pub use leases::LeaseTime;
 pub(crate) use leases::{LeaseCall, Leases};
-use muster_cluster::election::{
-    Activity, Election, {self},
-};
+use muster_cluster::election::{self, Activity, Election};
 use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
 pub(crate) use proposer::Proposer;
@@ -164,7 +162,8 @@ impl Replication {
         roster: watch::Receiver<Arc<Roster>>,
     ) -> Result<Arc<Self>, StartError> {
         let started = Instant::now();
-        let (heartbeat, lease) = (options.heartbeat, options.election_timeout);
+        let heartbeat = options.heartbeat;
+        let lease = options.election_timeout;
         let timing = election::Config { heartbeat, lease, seed: world::random() };
         let election = Election::new(options.id, timing.clone());
         let election = election.map_err(|error| StartError::Timing(error.to_string()))?;

@@ -16,9 +16,7 @@ use tokio::time::Instant;
 
 use super::compaction::Begin;
 use super::replication_stream::{Purpose, ReplicationStream};
-use super::snapshot_stream::{
-    Progress, {self},
-};
+use super::snapshot_stream::{self, Progress};
 use super::state_machine::SnapshotData;
 use super::tally::{Refusals, Refused, Round};
 use super::types::{Node, NodeId, Snapshot, TypeConfig, Vote};

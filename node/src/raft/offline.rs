@@ -128,7 +128,8 @@ pub fn look(storage: &Storage) -> io::Result<Found> {
 pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
     let log = storage.log();
     let before = how.at.index.checked_sub(1);
-    let (last, applied) = (log.bounds().last, storage.state().applied());
+    let last = log.bounds().last;
+    let applied = storage.state().applied();
     let fits = last.max(applied).is_some_and(|last| Some(last.index) == before || last.term == how.at.term);
     if !fits {
         return Err(io::Error::other(format!("the log ends at {last:?}, which is not where this recovery began")));

@@ -156,7 +156,8 @@ async fn run(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::R
 /// next batch.
 fn gather(first: Job, jobs: &mut mpsc::Receiver<Job>) -> (Vec<Job>, Option<Job>) {
     let mut batch = vec![first];
-    let (mut writes, mut bytes) = (0, 0);
+    let mut writes = 0;
+    let mut bytes = 0;
     while let Ok(job) = jobs.try_recv() {
         writes += job.writes.len();
         bytes += job.writes.iter().map(|write| write.command.size()).sum::<usize>();
@@ -350,7 +351,7 @@ mod tests {
 
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
-    use crate::flags::LARGEST_VALUE;
+    use crate::flags::MAX_VALUE;
     use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put};
     use crate::peers::frame;
 
@@ -372,7 +373,8 @@ mod tests {
     fn batches(waiting: impl IntoIterator<Item = Vec<Write>>) -> Vec<usize> {
         let (queue, mut jobs) = mpsc::channel(QUEUE);
         waiting.into_iter().for_each(|writes| queue.try_send(job(writes)).unwrap());
-        let (mut next, mut lengths) = (jobs.try_recv().ok(), Vec::new());
+        let mut next = jobs.try_recv().ok();
+        let mut lengths = Vec::new();
         while let Some(first) = next {
             let (batch, behind) = gather(first, &mut jobs);
             lengths.push(batch.len());
@@ -383,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_job_that_does_not_fit_begins_the_next_batch() {
-        let largest = LARGEST_VALUE as usize;
+        let largest = MAX_VALUE as usize;
         assert_eq!(batches([vec![write(largest)], vec![write(largest)], vec![write(1)], vec![write(1)]]), [1, 3]);
         assert_eq!(batches([vec![write(1)], vec![write(1)], vec![write(BATCH_BYTES)], vec![write(1)]]), [2, 2]);
         assert_eq!(batches((0..BATCH_WRITES + 3).map(|_| vec![write(0)])), [BATCH_WRITES + 1, 2]);
@@ -425,7 +427,7 @@ mod tests {
     fn the_longest_entry_fits_into_a_frame() {
         // Nodes of 2.3.0 forward up to two of the largest values at once, and what fits between them.
         let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
-        let mut forwarded = vec![write(LARGEST_VALUE as usize), write(LARGEST_VALUE as usize)];
+        let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
         forwarded.extend((0..BATCH_WRITES).map(|_| small()));
         let (queue, mut jobs) = mpsc::channel(QUEUE);
         (0..=BATCH_WRITES).for_each(|_| queue.try_send(job(vec![small()])).unwrap());

@@ -21,9 +21,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::{FutureExt, MaybeDone, maybe_done};
-use futures_util::stream::{
-    BoxStream, {self},
-};
+use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
@@ -39,9 +37,7 @@ use super::leadership::Contact;
 use super::network::unreachable;
 use super::types::{LogId, NodeId, TypeConfig};
 use super::wire::APPEND_STREAM;
-use crate::peers::frame::{
-    FrameReader, {self},
-};
+use crate::peers::frame::{self, FrameReader};
 use crate::peers::{ConnectError, PeerReader, PeerStream, PeerWriter, Peers};
 
 /// Requests that may be under way at once: enough to keep a disk busy, and few enough that a conflict wastes little.
@@ -106,7 +102,8 @@ struct Connection<R = PeerReader, W = PeerWriter> {
 
 impl<R: AsyncRead + Unpin, W> Connection<R, W> {
     fn new((reader, writer): (R, W)) -> Self {
-        let (reader, buffer) = (FrameReader::new(reader), BytesMut::new());
+        let reader = FrameReader::new(reader);
+        let buffer = BytesMut::new();
         Self { reader, writer, buffer, torn: false, unanswered_since: None }
     }
 
@@ -171,7 +168,8 @@ impl ReplicationStream {
             if first.is_none() {
                 return Ok(Box::pin(stream::empty()));
             }
-            let (peers, target) = (self.peers.clone(), self.target);
+            let peers = self.peers.clone();
+            let target = self.target;
             let opened = self.dialling.or(|| async move { peers.connect(target.0, APPEND_STREAM).await }).await;
             let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Unreachable(stopped.to_string())));
             self.connection = Some(Connection::new(opened.map_err(unreachable)?.into_split()));
@@ -200,7 +198,8 @@ where
     W: AsyncWrite + Unpin,
 {
     fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s Purpose, input: S) -> Self {
-        let (held, pending) = (Held::default(), VecDeque::new());
+        let held = Held::default();
+        let pending = VecDeque::new();
         Self { connection, number, purpose, first: None, input: Some(input), held, pending, sent: 0 }
     }
 
@@ -287,7 +286,8 @@ where
         connection.torn = true;
         frame::write(&mut connection.writer, &connection.buffer, STALL).await?;
         connection.torn = false;
-        let (now, bytes) = (Instant::now(), connection.buffer.len());
+        let now = Instant::now();
+        let bytes = connection.buffer.len();
         connection.unanswered_since.get_or_insert(now);
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
@@ -444,7 +444,8 @@ mod tests {
         for number in 1..=3 {
             frame::put(&mut earlier, number << 32, &AppendEntriesResponse::<TypeConfig>::Success).unwrap();
         }
-        let (beats, questions) = (&Purpose::Heartbeats, &Purpose::ReadIndex);
+        let beats = &Purpose::Heartbeats;
+        let questions = &Purpose::ReadIndex;
         for (purpose, come, heard) in [(questions, true, false), (beats, true, true), (beats, false, false)] {
             if come {
                 far.write_all(&earlier).await.unwrap();
@@ -476,7 +477,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_dial_outlives_its_callers() {
-        let (heartbeat, opens_in) = (Duration::from_millis(50), Duration::from_millis(160));
+        let heartbeat = Duration::from_millis(50);
+        let opens_in = Duration::from_millis(160);
         let dials = Arc::new(AtomicU32::new(0));
         let dial = || {
             let number = dials.fetch_add(1, Ordering::Relaxed);

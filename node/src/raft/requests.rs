@@ -162,7 +162,8 @@ impl Requests {
 
     /// The name of a member that may be removed.
     fn may_remove(&self, id: Uuid, wants_live: bool) -> Result<String, AdminRefusal> {
-        let (roster, voters) = (self.view.roster(), self.view.voters());
+        let roster = self.view.roster();
+        let voters = self.view.voters();
         if !self.view.is_replica(id) && !roster.members.contains_key(&id) {
             return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
         }

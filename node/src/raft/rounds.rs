@@ -73,7 +73,8 @@ mod tests {
     #[tokio::test]
     async fn a_call_during_a_round_waits_for_the_next() {
         let (question, mut rounds) = question();
-        let (mut early, mut as_early) = (Box::pin(question.ask()), Box::pin(question.ask()));
+        let mut early = Box::pin(question.ask());
+        let mut as_early = Box::pin(question.ask());
         assert!((&mut early).now_or_never().is_none() && (&mut as_early).now_or_never().is_none());
         let first = rounds.next().await.unwrap();
         let mut late = Box::pin(question.ask());

@@ -22,9 +22,7 @@ use super::network::unreachable;
 use super::state_machine::SnapshotData;
 use super::types::{NodeId, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote, position};
 use super::wire::SNAPSHOT_STREAM;
-use crate::peers::frame::{
-    FrameReader, {self},
-};
+use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerStream, Peers};
 use crate::storage::snapshot::StagedSnapshot;
 use crate::storage::state::{State, StateError};
@@ -151,7 +149,8 @@ async fn transfer(
             }
         }
     });
-    let (mut number, mut sent) = (0, 0);
+    let mut number = 0;
+    let mut sent = 0;
     while let Some(next) = ready.recv().await {
         let (bytes, percent) = next.map_err(io::Error::other)?;
         number += 1;
@@ -205,7 +204,8 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, stream: PeerStream) -
 
 /// Checks that a snapshot is the one that was announced. openraft trusts the announcement.
 fn as_announced(meta: &SnapshotMeta, staged: StagedSnapshot) -> Result<StagedSnapshot, StateError> {
-    let (found, announced) = (staged.applied(), meta.last_log_id.map(position));
+    let found = staged.applied();
+    let announced = meta.last_log_id.map(position);
     if found == announced {
         return Ok(staged);
     }
@@ -280,7 +280,8 @@ mod tests {
         state.apply(&[Entry { position: at(0), change: Change::Nothing }]).unwrap();
         let view = state.view().unwrap();
         for (announced, is_taken) in [(0, true), (1, false)] {
-            let (mut reader, mut writer) = (view.reader().unwrap(), state.receive_snapshot().unwrap());
+            let mut reader = view.reader().unwrap();
+            let mut writer = state.receive_snapshot().unwrap();
             while let Some(frame) = reader.next_frame().unwrap() {
                 writer.write_frame(&frame).unwrap();
             }

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn a_wall_clock_that_jumps_moves_no_stamp() {
-        let (start, mut stamps) = (Instant::now(), Stamps::default());
+        let start = Instant::now();
+        let mut stamps = Stamps::default();
         let first = stamps.next(start, 1, 0, WALL);
         assert_eq!(first, 1_700_000_000_000);
         for (passed, wall) in [(10, WALL + DAY), (20, WALL - DAY), (30, Duration::ZERO), (40, Duration::MAX)] {
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_goes_on_from_what_was_applied() {
-        let (start, applied) = (Instant::now(), 5_000);
+        let start = Instant::now();
+        let applied = 5_000;
         let mut stamps = Stamps::default();
         // Its wall clock is a day ahead of that of the leader before.
         assert_eq!(stamps.next(start, 1, applied, WALL + DAY), applied);
@@ -94,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_record_lives_for_ten_minutes_of_monotonic_time() {
-        let (start, mut stamps) = (Instant::now(), Stamps::default());
+        let start = Instant::now();
+        let mut stamps = Stamps::default();
         let first = stamps.next(start, 1, 0, WALL);
         let forgotten = |stamp: u64| stamp - first >= REMEMBERED_MS;
         let mut applied = first;
@@ -106,7 +109,8 @@ mod tests {
 
     #[test]
     fn fractions_of_a_millisecond_add_up() {
-        let (start, mut stamps) = (Instant::now(), Stamps::default());
+        let start = Instant::now();
+        let mut stamps = Stamps::default();
         let first = stamps.next(start, 1, 0, WALL);
         let mut applied = first;
         for step in 1..=10_000u32 {

@@ -16,16 +16,14 @@ use super::types::{
 use crate::model::{ClusterOperation, Command, Write};
 use crate::storage::log::Log;
 use crate::storage::snapshot::{SnapshotReader, SnapshotView, StagedSnapshot};
-use crate::storage::state::{
-    Change, State, StateError, {self},
-};
+use crate::storage::state::{self, Change, State, StateError};
 use crate::storage::{DiskSpace, in_place};
 
 /// Bytes of writes that are applied together. The first write waits for the last one, and all of them are in memory.
 const TOGETHER_BYTES: usize = 1 << 20;
 
 /// How often a full disk is checked.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Entries that are applied together.
 const TOGETHER: usize = 512;
@@ -72,7 +70,7 @@ impl DiskGuard {
     async fn wait_while(&self, has_to_wait: impl Fn(DiskSpace) -> bool) {
         let disk = self.log.disk();
         while self.waits.load(Ordering::Relaxed) && has_to_wait(disk.borrow().space) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -160,7 +158,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         loop {
-            let (mut together, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut together = Vec::new();
+            let mut responders = Vec::new();
+            let mut bytes = 0;
             while together.len() < TOGETHER && bytes < TOGETHER_BYTES {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
@@ -191,7 +191,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 SnapshotData::Staged(staged) => staged,
                 // openraft installs its own snapshots at a start and in its tests.
                 SnapshotData::View(view) => {
-                    let (mut reader, mut writer) = (view.reader()?, state.receive_snapshot()?);
+                    let mut reader = view.reader()?;
+                    let mut writer = state.receive_snapshot()?;
                     while let Some(frame) = reader.next_frame()? {
                         writer.write_frame(&frame)?;
                     }

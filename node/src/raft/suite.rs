@@ -34,7 +34,8 @@ struct Plain;
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Plain {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let (log, state) = (open_log(&dir), open_state(&dir));
+        let log = open_log(&dir);
+        let state = open_state(&dir);
         Ok((dir, log, state))
     }
 }

@@ -179,7 +179,8 @@ impl Transfer {
     /// The live voter with the most of the log, and among those the one with the highest priority. Voters with a full
     /// disk are left out, because they could order no writes.
     fn best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
-        let (roster, matched) = (self.view.roster(), self.view.matched());
+        let roster = self.view.roster();
+        let matched = self.view.matched();
         let live = |id: &&Uuid| {
             roster.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive) || self.view.reached(**id)
         };

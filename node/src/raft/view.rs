@@ -204,7 +204,8 @@ impl ClusterView {
 
     /// Waits until the voters or the learners change.
     pub(crate) async fn replicas_changed(&self) {
-        let (mut metrics, before) = (self.raft.server_metrics(), self.membership_index());
+        let mut metrics = self.raft.server_metrics();
+        let before = self.membership_index();
         while self.membership_index() == before {
             if metrics.changed().await.is_err() {
                 return std::future::pending().await;

@@ -13,9 +13,7 @@ use muster_api::health::Check;
 use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::{swim, world};
-use muster_ring_core::plan::{
-    Needed, {self},
-};
+use muster_ring_core::plan::{self, Needed};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -32,7 +30,7 @@ use crate::storage::state::Reader;
 use crate::storage::{DiskSpace, Storage, StorageStatus};
 
 /// How often this node checks whether it knows the new leader.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reads and changes the cluster, as this node knows it.
 #[derive(Debug)]
@@ -88,7 +86,8 @@ impl Admin {
     fn others(&self) -> Option<String> {
         let registries = self.registries.as_ref().and_then(|picture| picture.borrow().trouble());
         registries.or_else(|| {
-            let (own, replaced) = (self.view.cluster_id(), self.view.replaced());
+            let own = self.view.cluster_id();
+            let replaced = self.view.replaced();
             let roster = self.roster.borrow();
             let mut alive = roster.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
             alive.find_map(|entry| entry.card.told_of_another(own, &replaced))
@@ -98,7 +97,8 @@ impl Admin {
     /// The members.
     pub(crate) fn members(&self) -> Members {
         let roster = self.roster.borrow().clone();
-        let (voters, learners) = (self.view.voters(), self.view.learners());
+        let voters = self.view.voters();
+        let learners = self.view.learners();
         let leader = self.view.leader();
         let role = |id: Uuid| match (leader == Some(id), voters.contains(&id), learners.contains(&id)) {
             (true, ..) => Some(Role::Leader),
@@ -252,7 +252,8 @@ impl Admin {
     /// The connections to other members, with the round trips that gossip measured.
     fn links(&self, roster: &Roster) -> Vec<Link> {
         let reach = self.replication.peers.reach();
-        let (own, replaced) = (self.view.cluster_id(), self.view.replaced());
+        let own = self.view.cluster_id();
+        let replaced = self.view.replaced();
         let others = roster.members.iter().filter(|(id, _)| **id != self.view.me());
         let link = |(id, entry): (&Uuid, &crate::members::roster::Entry)| {
             let reached = reach.get(id);
@@ -303,7 +304,7 @@ impl Admin {
                 keep => keep.to_string(),
             },
             settings::HISTORY_SIZE => match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
-                Size(..settings::SMALLEST_HISTORY) => return Err(invalid("must be at least 1MiB".to_owned())),
+                Size(..settings::MIN_HISTORY) => return Err(invalid("must be at least 1MiB".to_owned())),
                 size => size.to_string(),
             },
             _ => {
@@ -328,11 +329,13 @@ impl Admin {
         let deadline = Instant::now() + timeout;
         self.keyspace.wait_for_history(deadline).await?;
         self.keyspace.linearize(deadline).await?;
-        let (state, cluster) = (self.storage.state().clone(), self.view.cluster_id());
+        let state = self.storage.state().clone();
+        let cluster = self.view.cluster_id();
         // One piece waits, so the thread reads the disk as fast as the client reads.
         let ((begin, begun), (pieces, mut written)) = (oneshot::channel(), mpsc::channel(1));
         world::spawn_blocking(move || {
-            let (reader, _turn) = (state.reader(), turn);
+            let reader = state.reader();
+            let _turn = turn;
             let _: Result<_, _> = begin.send(reader.as_ref().map(Reader::revision).map_err(Clone::clone));
             let send = |piece| pieces.blocking_send(Ok(piece)).map_or(Break(()), Continue);
             if let Err(error) = reader.and_then(|reader| backup::write(&reader, cluster, send)) {
@@ -357,7 +360,7 @@ impl Admin {
         let is_new = |leader| to.map_or(before != Some(leader), |to| to == leader);
         let known = async {
             while !self.view.leader().is_some_and(is_new) {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let _: Result<_, _> = tokio::time::timeout_at(deadline, known).await;
@@ -376,7 +379,8 @@ impl Admin {
         author: &Author,
         timeout: Duration,
     ) -> Result<(), AdminError> {
-        let (requests, deadline) = (&self.replication.requests, Instant::now() + timeout);
+        let requests = &self.replication.requests;
+        let deadline = Instant::now() + timeout;
         let removed = if is_live {
             requests.leave(id, author, deadline).await
         } else {
@@ -426,7 +430,7 @@ impl Admin {
                         "the cluster has agreed, but this node has not seen the change yet; look at `muster ring`";
                     return Err(AdminError::Timeout(why.to_owned()));
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -443,7 +447,8 @@ impl Admin {
 
     fn check_disk(&self) -> Check {
         let StorageStatus { failed, disk, .. } = self.storage.status();
-        let (free, needed) = (disk.free_bytes >> 20, disk.needed_bytes >> 20);
+        let free = disk.free_bytes >> 20;
+        let needed = disk.needed_bytes >> 20;
         let message = match (failed, disk.stalled(), disk.space) {
             (Some(why), ..) => format!("{why}; restart the node once the disk works"),
             (None, Some(since), _) => format!(

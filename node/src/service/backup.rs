@@ -10,12 +10,8 @@
 //! The format does not depend on the engine, so every later release can read it. A backup has neither the history nor
 //! the keys of the ring.
 
-use std::io::{
-    Read, {self},
-};
-use std::ops::ControlFlow::{
-    Break, Continue, {self},
-};
+use std::io::{self, Read};
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use bytes::Bytes;
 use muster_cluster::world;
@@ -33,7 +29,7 @@ pub(crate) const VERSION: u16 = 1;
 /// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
 const PIECE: usize = 256 << 10;
 /// 32 MiB: twice the largest value.
-const LONGEST_ITEM: usize = 32 << 20;
+const MAX_ITEM: usize = 32 << 20;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +47,9 @@ pub(crate) fn write(
     cluster: Option<Uuid>,
     mut send: impl FnMut(Bytes) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
-    let (mut pending, mut sum, mut sent) = ([&MAGIC[..], &VERSION.to_le_bytes()].concat(), Context::new(&SHA256), 0);
+    let mut pending = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+    let mut sum = Context::new(&SHA256);
+    let mut sent = 0;
     append(&Head { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending)?;
     let mut send_all = |bytes: Vec<u8>| {
         let bytes = Bytes::from(bytes);
@@ -82,8 +80,8 @@ pub(crate) fn write(
 pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
     let failed = |why: String| ReadError::Storage(format!("an item of the backup cannot be encoded: {why}"));
     let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
-    if bytes.len() > LONGEST_ITEM {
-        return Err(failed(format!("it has {} bytes, and a restore reads at most {LONGEST_ITEM}", bytes.len())));
+    if bytes.len() > MAX_ITEM {
+        return Err(failed(format!("it has {} bytes, and a restore reads at most {MAX_ITEM}", bytes.len())));
     }
     into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     into.extend_from_slice(&bytes);
@@ -106,7 +104,7 @@ pub(crate) fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
     let mut length = [0; 4];
     file.read_exact(&mut length)?;
     let mut bytes = Vec::new();
-    file.take(u64::from(u32::from_le_bytes(length)).min(LONGEST_ITEM as u64)).read_to_end(&mut bytes)?;
+    file.take(u64::from(u32::from_le_bytes(length)).min(MAX_ITEM as u64)).read_to_end(&mut bytes)?;
     postcard::from_bytes(&bytes).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
 }
 
@@ -123,7 +121,7 @@ mod tests {
         let mut file = Vec::new();
         let not_utf8 = Path::new(OsStr::from_bytes(b"\xff"));
         assert!(append(&not_utf8, &mut file).is_err());
-        assert!(append(&Bytes::from(vec![0; LONGEST_ITEM]), &mut file).is_err());
+        assert!(append(&Bytes::from(vec![0; MAX_ITEM]), &mut file).is_err());
         assert!(file.is_empty());
     }
 }

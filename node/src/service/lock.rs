@@ -209,7 +209,8 @@ impl Keyspace {
     /// The clients of a lock in their order, and the revision at which that was so.
     async fn queue(&self, name: &LockName, timeout: Duration) -> Result<(Vec<Holder>, u64), ReadError> {
         let prefix = &name.prefix;
-        let (mut query, mut queue) = (PageQuery::from(Keys::Prefix(prefix.clone())), Vec::new());
+        let mut query = PageQuery::from(Keys::Prefix(prefix.clone()));
+        let mut queue = Vec::new();
         loop {
             let page = self.list(query.clone(), Freshness::LINEARIZABLE, timeout).await?.data;
             (query.start_after, query.revision) = (page.next(), Some(page.revision));

@@ -118,7 +118,8 @@ impl Watches {
             self.wanted.notify_one();
         }
         table.last_id += 1;
-        let (id, next) = (table.last_id, Cursor::at(from).into());
+        let id = table.last_id;
+        let next = Cursor::at(from).into();
         table.slots.insert(id, Slot { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance(id, next, next.at >= past);
         Watcher { watches: self.clone(), id, keys, past, held: None, group: None }
@@ -197,7 +198,8 @@ impl Watches {
         if self.state.has_in_memory(from.at.revision) {
             return self.state.events(keys, from);
         }
-        let (state, keys) = (self.state.clone(), keys.clone());
+        let state = self.state.clone();
+        let keys = keys.clone();
         let read = world::spawn_blocking(move || state.events(&keys, from));
         read.await.map_err(|error| ReadError::Storage(error.to_string()))?
     }
@@ -316,7 +318,8 @@ impl Watcher {
                 Some(WatchGroup(turns)) => turns.acquire().await.ok(),
                 None => None,
             };
-            let (watches, keys) = (self.watches.clone(), self.keys.clone());
+            let watches = self.watches.clone();
+            let keys = self.keys.clone();
             // In a task of its own, because a caller that stops polling must not keep its turn.
             let read = AbortOnDropHandle::new(tokio::spawn(async move { watches.read_older(keys, next).await }));
             pieces.push(read.await.map_err(|error| ReadError::Storage(error.to_string()))??);
@@ -351,14 +354,16 @@ impl Watcher {
 
     /// A function that returns [`Self::progress`] while [`Self::next`] waits.
     pub fn gauge(&self) -> impl Fn() -> u64 + use<> {
-        let (watches, id) = (self.watches.clone(), self.id);
+        let watches = self.watches.clone();
+        let id = self.id;
         move || watches.progress(id)
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        let (mut table, prefix) = (self.watches.table.lock(), self.keys.common_prefix());
+        let mut table = self.watches.table.lock();
+        let prefix = self.keys.common_prefix();
         table.slots.remove(&self.id);
         if table.slots.is_empty() {
             return table.restart(Cursor::default());

@@ -28,18 +28,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub use self::error::StartError;
 use crate::api::AppState;
-use crate::api::http::server::{
-    Bound, {self},
-};
+use crate::api::http::server::{self, Bound};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
 use crate::members::set_aside;
 use crate::peers::port;
 use crate::startup::parts::{Data, End, Parts};
-use crate::storage::{
-    StorageOptions, {self},
-};
+use crate::storage::{self, StorageOptions};
 
 /// How long a stopping node waits until others have heard its goodbye. Containers get one second to stop.
 const GOODBYE: Duration = Duration::from_millis(400);
@@ -131,7 +127,8 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         drop(peer);
         return report_left(flags, http, site, &mut stop).await.map(|()| End::Stopped);
     }
-    let (http_at, peer_at) = (http.address, peer.1.local_addr()?);
+    let http_at = http.address;
+    let peer_at = peer.1.local_addr()?;
     data.identity.keep_ports(http_at.port(), peer_at.port())?;
     let storage = data.storage.clone();
     let discovery = discover(flags, &data, http_at, peer_at)?;

@@ -19,9 +19,7 @@ use crate::members::gossip::{Gossip, STAMP_FILE};
 use crate::members::identity::Identity;
 use crate::model::settings;
 use crate::peers::Peers;
-use crate::raft::{
-    Compaction, Eligibility, Replication, {self},
-};
+use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
 #[cfg(simulated)]
@@ -185,7 +183,8 @@ impl Parts {
             waits_for,
         };
         joining.accept(incoming);
-        let (id, gossip) = (joining.gossip.cluster.id(), joining.gossip.cluster.clone());
+        let id = joining.gossip.cluster.id();
+        let gossip = joining.gossip.cluster.clone();
         Ok(Self { id, keyspace, ring, replication, admin: Arc::new(admin), gossip, joining })
     }
 

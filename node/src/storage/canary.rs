@@ -72,7 +72,8 @@ impl Canary {
     #[cfg(any(test, not(simulated)))]
     fn run(disk: Arc<DiskMonitor>, mut attempt: impl FnMut() -> io::Result<bool> + Send + 'static) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
-        let (own, monitor) = (shared.clone(), disk.clone());
+        let own = shared.clone();
+        let monitor = disk.clone();
         let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || {
             let mut missed = 0;
             let mut took_before = Duration::ZERO;

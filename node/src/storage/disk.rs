@@ -143,7 +143,8 @@ impl DiskMonitor {
             return;
         }
         drop(measured);
-        let (free, needed) = (state.free_bytes >> 20, state.needed_bytes >> 20);
+        let free = state.free_bytes >> 20;
+        let needed = state.needed_bytes >> 20;
         match state.space {
             DiskSpace::Ok => log::info!("the disk has enough free space again: {free} MiB"),
             DiskSpace::Low if free >= needed => {

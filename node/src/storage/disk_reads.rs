@@ -15,7 +15,7 @@ use crate::storage::state::State;
 /// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
 const THREADS: usize = 8;
 /// A read may take one second, even if its request has less time left.
-const SHORTEST: Duration = Duration::from_secs(1);
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The files of a keyspace.
 pub(crate) trait OnDisk: Send + Sync + 'static {
@@ -60,7 +60,8 @@ impl<S: OnDisk> DiskReads<S> {
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let read = async {
-            let (state, permit) = (self.state.clone(), self.scans.clone().acquire_owned().await);
+            let state = self.state.clone();
+            let permit = self.scans.clone().acquire_owned().await;
             // The permit returns with the result, so it also bounds the results that wait in memory.
             Some(world::spawn_blocking(move || (read(&state), permit)).await.ok()?.0)
         };
@@ -103,7 +104,7 @@ async fn in_time<T>(
     deadline: Instant,
     read: impl Future<Output = Option<Result<T, ReadError>>>,
 ) -> Result<T, ReadError> {
-    match timeout_at(deadline.max(Instant::now() + SHORTEST), read).await {
+    match timeout_at(deadline.max(Instant::now() + MIN_TIMEOUT), read).await {
         Ok(Some(result)) => result,
         Ok(None) => Err(ReadError::Storage("a read of the state has panicked".to_owned())),
         Err(_) => Err(ReadError::NotReady("this node could not read its disk in time; use another one".to_owned())),

@@ -4,9 +4,7 @@
 //! A new version is written to another file, synced, and renamed. A crash leaves the old version or the new one.
 
 use std::fs::File;
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;

@@ -278,7 +278,9 @@ impl Storage {
         closed_since: tokio::time::Instant,
         failure: Arc<SetOnce<Failure>>,
     ) -> Result<RingStore, StateError> {
-        let (dir, options, runtime) = (self.dir.join(RING), self.options.clone(), Handle::current());
+        let dir = self.dir.join(RING);
+        let options = self.options.clone();
+        let runtime = Handle::current();
         let in_use = self.ring.clone().lock_owned().await;
         let open = move || {
             let _context = runtime.enter();

@@ -25,7 +25,8 @@ fn one_process_at_a_time() {
 #[test]
 fn the_data_belongs_to_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, other) = (Uuid::from_u128(1), Uuid::from_u128(2));
+    let ours = Uuid::from_u128(1);
+    let other = Uuid::from_u128(2);
     let storage = Storage::open(dir.path(), &options()).unwrap();
     assert_eq!(storage.cluster_id(), None);
     storage.set_cluster_id(ours).unwrap();
@@ -103,7 +104,8 @@ fn a_state_that_only_the_release_before_can_read_is_refused_and_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     purge_unapplied(dir.path());
     // As 2.4.0 leaves it: the entry was in the engine's journal.
-    let (state, aside) = (dir.path().join("state/1"), dir.path().join("aside"));
+    let state = dir.path().join("state/1");
+    let aside = dir.path().join("aside");
     std::fs::rename(&state, &aside).unwrap();
     std::fs::create_dir_all(state.join("keyspaces")).unwrap();
     std::fs::rename(&aside, state.join("keyspaces/1")).unwrap();

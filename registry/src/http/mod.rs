@@ -5,9 +5,7 @@ mod error;
 mod health;
 mod nodes;
 
-use actix_web::http::header::{
-    HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse, Route, guard, web};
 pub use error::Refusal;
 

@@ -165,7 +165,8 @@ async fn head_is_get_without_the_body() {
         let ask = async |method: &str| {
             served.raw(format!("{method} {path} HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n").as_bytes()).await
         };
-        let (get, head) = (ask("GET").await, ask("HEAD").await);
+        let get = ask("GET").await;
+        let head = ask("HEAD").await;
         assert_eq!((head.0, head.2.as_str()), (get.0, ""), "{path}");
         let length = format!("content-length: {}", get.2.len());
         assert!(!get.2.is_empty() && head.1.contains(&length), "{path}: {}", head.1);

@@ -12,9 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use muster_e2e::gossip::page::{
-    times, {self},
-};
+use muster_e2e::gossip::page::{self, times};
 use muster_e2e::gossip::real::{Agents, Load};
 use muster_e2e::gossip::simulated::Members;
 use muster_e2e::gossip::{Detection, FalsePositives, Settings};
@@ -96,7 +94,9 @@ fn conditions(options: &Options) -> String {
 
 fn row(table: &mut String, name: &str, joins: Vec<Duration>, deaths: &[Detection]) {
     let of = |pick: fn(&Detection) -> Duration| times(deaths.iter().map(pick).collect());
-    let (suspected, failed, known) = (of(|d| d.suspected), of(|d| d.failed), of(|d| d.known));
+    let suspected = of(|d| d.suspected);
+    let failed = of(|d| d.failed);
+    let known = of(|d| d.known);
     let _ = writeln!(table, "| {name} | {} | {suspected} | {failed} | {known} |", times(joins));
     println!("{}", table.lines().last().unwrap_or_default());
 }
@@ -114,7 +114,8 @@ fn deaths(options: &Options) -> Result<String, String> {
     {
         for victims in [1, 2] {
             let name = format!("{members} members, {}, {victims} killed", settings.name());
-            let (mut joins, mut deaths) = (Vec::new(), Vec::new());
+            let mut joins = Vec::new();
+            let mut deaths = Vec::new();
             // Reuse each cluster for up to five rounds, because starting one takes as long as several deaths.
             for _ in 0..options.rounds.div_ceil(5) {
                 let mut agents = Agents::start(muster_e2e::binaries::program("gossip_agent"), members, settings)?;
@@ -125,7 +126,8 @@ fn deaths(options: &Options) -> Result<String, String> {
                 }
             }
             row(&mut table, &format!("{name}: real"), joins, &deaths);
-            let (mut joins, mut deaths) = (Vec::new(), Vec::new());
+            let mut joins = Vec::new();
+            let mut deaths = Vec::new();
             for seed in 0..options.simulated {
                 let mut simulated = Members::start(members, settings, seed);
                 joins.push(simulated.joined());
@@ -168,7 +170,8 @@ fn accuracy(options: &Options) -> Result<String, String> {
             agents.joined()?;
             let real = agents.lose(percent, time)?;
             let runs = options.simulated.div_ceil(5);
-            let (mut suspected, mut failed) = (0, 0);
+            let mut suspected = 0;
+            let mut failed = 0;
             for seed in 0..runs {
                 let mut simulated = Members::start(options.members, settings, seed);
                 simulated.joined();

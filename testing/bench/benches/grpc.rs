@@ -19,9 +19,7 @@ use clap::{Parser, ValueEnum};
 use futures_util::future::join_all;
 use muster_e2e::Plan;
 use muster_e2e::drive::usage;
-use muster_e2e::etcd::{
-    Etcd, connect, prefix, put, range, revision, {self},
-};
+use muster_e2e::etcd::{self, Etcd, connect, prefix, put, range, revision};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method};
 use prost::Message;
@@ -119,7 +117,8 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
     for address in [cluster.nodes[leader].http(), etcd.targets().await[0]] {
         stores.push(Store::fill(address, connections, scenario).await);
     }
-    let (mut figures, mut costs) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    let mut figures = [Vec::new(), Vec::new()];
+    let mut costs = [Vec::new(), Vec::new()];
     for round in 0..options.rounds as usize {
         for side in [round % 2, 1 - round % 2] {
             // The other store finishes its work in the background.
@@ -141,7 +140,8 @@ async fn compare(options: &Options, scenario: Scenario, connections: usize) {
     };
     let ([muster, other], [own_cost, other_cost]) =
         (figures.each_mut().map(|all| median(all)), costs.each_mut().map(|all| median(all)));
-    let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
+    let lowest = ratios[0];
+    let highest = ratios[ratios.len() - 1];
     println!(
         "| {name} | {muster:.0}{unit} | {other:.0}{unit} | {ratio:.2} ({lowest:.2} to {highest:.2}) | {own_cost:.2} µs | {other_cost:.2} µs |"
     );
@@ -199,7 +199,8 @@ async fn load(clients: &[Client], revisions: &mut [i64], scenario: Scenario, tim
     let work = async |(worker, (client, known)): (usize, (&Client, &mut [i64]))| {
         let mut done = 0;
         while began.elapsed() < time {
-            let (key, known) = (key(worker * KEYS + done % KEYS), &mut known[done % KEYS]);
+            let key = key(worker * KEYS + done % KEYS);
+            let known = &mut known[done % KEYS];
             let get = RangeRequest { key: key.clone(), ..Default::default() };
             match scenario {
                 Scenario::Put => drop(put(client, key, VALUE, 0).await),
@@ -250,8 +251,8 @@ async fn delay(client: &Client) -> (f64, usize) {
 async fn events(clients: &[Client], revisions: &mut [i64], watches: usize, time: Duration) -> (f64, usize) {
     let (client, RangeRequest { key: start, range_end, .. }) = (&clients[0], prefix("/registry/pods/"));
     let create_request = Some(WatchCreateRequest { key: start, range_end, ..Default::default() });
-    let (create, mut stream) =
-        (WatchRequest { create_request, ..Default::default() }, client.open(Method::Watch).await.unwrap());
+    let create = WatchRequest { create_request, ..Default::default() };
+    let mut stream = client.open(Method::Watch).await.unwrap();
     for _ in 0..watches {
         stream.send(&create).await;
         assert!(stream.next::<WatchResponse>().await.unwrap().unwrap().created);
@@ -264,7 +265,8 @@ async fn events(clients: &[Client], revisions: &mut [i64], watches: usize, time:
         puts + 1
     };
     let read = async {
-        let (mut events, mut ended) = (0, 0);
+        let mut events = 0;
+        let mut ended = 0;
         while ended < watches {
             let response = RawEvents::decode(stream.next_bytes().await.unwrap().unwrap()).unwrap();
             events += response.events.len();
@@ -288,8 +290,9 @@ struct RawEvents {
 async fn list(client: &Client) -> (f64, usize) {
     // At a new revision, no store has a count from the last round.
     put(client, "other", "", 0).await;
-    let (began, mut request, mut left) =
-        (Instant::now(), RangeRequest { limit: 500, ..prefix("/registry/pods/") }, LISTED);
+    let began = Instant::now();
+    let mut request = RangeRequest { limit: 500, ..prefix("/registry/pods/") };
+    let mut left = LISTED;
     while left > 0 {
         let page = range(client, request.clone()).await;
         assert_eq!(page.count as usize, left);

@@ -41,7 +41,8 @@ fn main() {
             sorted.sort_by(f64::total_cmp);
             sorted[ROUNDS / 2]
         };
-        let (floor, log) = (median(|rate| rate.0), median(|rate| rate.1));
+        let floor = median(|rate| rate.0);
+        let log = median(|rate| rate.1);
         println!(
             "{entries:>8} {in_flight:>9} {floor:>12.0} {log:>12.0} {:>7.2} {:>14.0}",
             log / floor,

@@ -13,9 +13,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use muster_e2e::gossip::page::{
-    times, {self},
-};
+use muster_e2e::gossip::page::{self, times};
 use muster_e2e::gossip::real::Agents;
 use muster_e2e::gossip::{Detection, Settings, false_positives};
 
@@ -123,7 +121,8 @@ fn measure(options: &Options, system: &System, members: usize) -> Result<String,
     sleep(SETTLE);
     let (packets, bytes, processor) = at_rest(&agents, Duration::from_secs(options.seconds))?;
     let wronged = false_positives(&agents.seen(), began).failed;
-    let (mut deaths, mut joins) = (Vec::<Detection>::new(), Vec::new());
+    let mut deaths = Vec::<Detection>::new();
+    let mut joins = Vec::new();
     for _ in 0..options.rounds {
         deaths.extend(agents.kill(1)?);
         joins.push(agents.revive(1)?);
@@ -143,10 +142,14 @@ fn measure(options: &Options, system: &System, members: usize) -> Result<String,
 
 /// Packets and bytes that an idle member sends per period, and its processor use in thousandths of a core.
 fn at_rest(agents: &Agents, time: Duration) -> Result<(f64, f64, f64), String> {
-    let (began, before, worked) = (Instant::now(), agents.sent()?, agents.processor()?);
+    let began = Instant::now();
+    let before = agents.sent()?;
+    let worked = agents.processor()?;
     sleep(time);
-    let (after, works) = (agents.sent()?, agents.processor()?);
-    let (passed, members) = (began.elapsed().as_secs_f64(), agents.count() as f64);
+    let after = agents.sent()?;
+    let works = agents.processor()?;
+    let passed = began.elapsed().as_secs_f64();
+    let members = agents.count() as f64;
     let each = |sent: u64| sent as f64 / (passed / PERIOD.as_secs_f64()) / members;
     Ok((each(after.0 - before.0), each(after.1 - before.1), (works - worked).as_secs_f64() * 1e3 / passed / members))
 }

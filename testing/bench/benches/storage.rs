@@ -77,7 +77,8 @@ fn next_index(state: &State) -> u64 {
 
 fn load(state: &State) {
     for (writes, entries) in [(1, 20_000), (16, 4_000), (64, 4_000)] {
-        let (mut took, processor) = (Duration::ZERO, processor());
+        let mut took = Duration::ZERO;
+        let processor = processor();
         for at in 0..entries {
             let one = entry(next_index(state), (0..writes).map(|w| (at * writes + w) * 7919 % KEYS), 256);
             let started = Instant::now();
@@ -101,7 +102,8 @@ fn reads(state: &Arc<State>) {
     let stop = Arc::new(AtomicBool::new(false));
     for busy in [false, true] {
         let writer = busy.then(|| {
-            let (state, stop) = (state.clone(), stop.clone());
+            let state = state.clone();
+            let stop = stop.clone();
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let index = next_index(&state);

@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn shifts_are_shown_in_words() {
         let days = |days: u64| Duration::from_secs(days * 86_400);
-        let (short, long) = (Shift::Ahead(Duration::from_millis(2_500)), Shift::Behind(days(365 * 7)));
+        let short = Shift::Ahead(Duration::from_millis(2_500));
+        let long = Shift::Behind(days(365 * 7));
         let shown = [short, long, Shift::Behind(days(400)), Shift::Ahead(days(1))].map(|shift| shift.to_string());
         assert_eq!(shown, ["2.5 s ahead", "7.0 years behind", "400.0 days behind", "24.0 h ahead"]);
     }

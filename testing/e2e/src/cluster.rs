@@ -146,7 +146,8 @@ impl Cluster {
     /// Adds a node that its peers reach only through a tap with this one-way delay. Does not start it.
     pub async fn add_behind_tap(&mut self, way: Duration, more: &[&str]) -> Tap {
         let name = format!("n{}", self.nodes.len() + 1);
-        let (at, port) = (own_loopback(), 8050 + u16::try_from(self.nodes.len()).expect("a few nodes"));
+        let at = own_loopback();
+        let port = 8050 + u16::try_from(self.nodes.len()).expect("a few nodes");
         // No other program uses this address, so the port is free.
         let peer = SocketAddr::from((self.ip, port));
         let tap = Tap::at_a_distance(SocketAddr::from((at, port)), peer, way).await;
@@ -357,7 +358,8 @@ impl Cluster {
             }
             let page: Page = call.ok().await.json();
             for item in page.items {
-                let (key, value) = (item.key.to_string(), item.value.expect("the request asked for values").0.to_vec());
+                let key = item.key.to_string();
+                let value = item.value.expect("the request asked for values").0.to_vec();
                 assert!(key.starts_with(prefix), "{key} is not under {prefix}");
                 assert!(all.insert(key, value).is_none(), "{} was listed twice", item.key);
             }

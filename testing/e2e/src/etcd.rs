@@ -13,9 +13,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use crate::cli::{
-    CommandOutput, {self},
-};
+use crate::cli::{self, CommandOutput};
 use crate::cluster::own_loopback;
 use crate::{Http, Process, eventually};
 

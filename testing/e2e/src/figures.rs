@@ -15,7 +15,8 @@ pub fn figure(what: &str, value: &str) {
 pub fn summary(times: &[Duration]) -> (Duration, Duration, String) {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();
-    let (median, worst) = (sorted[sorted.len() / 2], sorted[sorted.len() - 1]);
+    let median = sorted[sorted.len() / 2];
+    let worst = sorted[sorted.len() - 1];
     let text = format!("median {} ms, worst {} ms (n={})", median.as_millis(), worst.as_millis(), sorted.len());
     (median, worst, text)
 }

@@ -1,8 +1,6 @@
 //! Copies and edits data directories.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 

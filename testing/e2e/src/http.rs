@@ -129,7 +129,8 @@ impl Call {
     pub async fn send(self) -> Result<Answer, Lost> {
         let lost = |error: reqwest::Error| Lost { unsent: error.is_connect(), reason: whole(&error) };
         let response = self.request.send().await.map_err(lost)?;
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         let body = response.bytes().await.map_err(|error| Lost { unsent: false, reason: whole(&error) })?.to_vec();
         Ok(Answer { status, body, headers, shown: self.shown })
     }

@@ -6,7 +6,7 @@
 //!    └────── Node ───────────┴─ Process (signals, log, ready line)
 //! History ── outcome of each write            Load ── writers that fill a History
 //! drive ── load for the benchmark             Tap ── records network traffic
-//! torture ── random faults and their judges   wire ── delay, reordering and flipped bits
+//! torture ── random faults and their checkers   wire ── delay, reordering and flipped bits
 //! gossip ── members without a store           strangers ── thousands of hostile connections
 //! ```
 //!

@@ -53,16 +53,20 @@ impl Load {
     /// Like [`Self::plain`], with a timeout for the nodes. For tests in which every write must succeed, however long it
     /// takes.
     pub fn plain_within(http: &Http, endpoints: &[String], prefix: &str, writers: usize, timeout: Duration) -> Self {
-        let (told, give_up) = (format!("{}ms", timeout.as_millis()), timeout + LATE);
+        let told = format!("{}ms", timeout.as_millis());
+        let give_up = timeout + LATE;
         let shared = Arc::new(Shared::default());
         let start = |writer: usize| {
-            let (shared, http, endpoints) = (Arc::clone(&shared), http.clone(), endpoints.to_vec());
+            let shared = Arc::clone(&shared);
+            let http = http.clone();
+            let endpoints = endpoints.to_vec();
             let told = told.clone();
             let prefix = format!("{prefix}/{writer}");
             tokio::spawn(async move {
                 let mut n = 0_usize;
                 while !shared.stopped() {
-                    let (key, value) = (format!("{prefix}/{n}"), format!("{writer}-{n}"));
+                    let key = format!("{prefix}/{n}");
+                    let value = format!("{writer}-{n}");
                     let via = endpoints[(writer + n) % endpoints.len()].clone();
                     let started = Instant::now();
                     let call =
@@ -82,11 +86,14 @@ impl Load {
     pub fn client(client: &Client, prefix: &str, writers: usize) -> Self {
         let shared = Arc::new(Shared::default());
         let start = |writer: usize| {
-            let (shared, client, prefix) = (Arc::clone(&shared), client.clone(), format!("{prefix}/{writer}"));
+            let shared = Arc::clone(&shared);
+            let client = client.clone();
+            let prefix = format!("{prefix}/{writer}");
             tokio::spawn(async move {
                 let mut n = 0_usize;
                 while !shared.stopped() {
-                    let (key, value) = (format!("{prefix}/{n}"), format!("{writer}-{n}"));
+                    let key = format!("{prefix}/{n}");
+                    let value = format!("{writer}-{n}");
                     let started = Instant::now();
                     let result = client.put(key.clone(), value.clone()).await;
                     let fate = Fate::of_client(result.as_ref().map(|done| done.revision));

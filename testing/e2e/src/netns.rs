@@ -57,7 +57,8 @@ impl Net {
     pub fn new(machines: usize) -> Result<Self, String> {
         // Several tests of a process may each have a network at the same time.
         static NETS: AtomicU8 = AtomicU8::new(0);
-        let (pid, number) = (std::process::id(), NETS.fetch_add(1, Ordering::Relaxed) % 26);
+        let pid = std::process::id();
+        let number = NETS.fetch_add(1, Ordering::Relaxed) % 26;
         // A step of 1,009 avoids the subnet of the process with the next id.
         let [low, high, ..] = (pid + u32::from(number) * 1_009).to_le_bytes();
         let tag = format!("mst{pid}{}", char::from(b'a' + number));
@@ -72,7 +73,9 @@ impl Net {
         ip(&format!("addr add {a}.{b}.{c}.1/24 dev {}", net.tag))?;
         ip(&format!("link set {} up", net.tag))?;
         for machine in 0..machines {
-            let (space, cable, at) = (net.namespace(machine), cable(machine), net.address(machine));
+            let space = net.namespace(machine);
+            let cable = cable(machine);
+            let at = net.address(machine);
             ip(&format!("netns add {space}"))?;
             let card = card(machine);
             ip(&format!("link add {cable} netns {switch} type veth peer name eth0 address {card} netns {space}"))?;
@@ -158,7 +161,8 @@ impl Net {
     /// # Errors
     /// When `ip` fails.
     pub fn readdress(&mut self, machine: usize) -> Result<Ipv4Addr, String> {
-        let (space, before) = (self.namespace(machine), self.address(machine));
+        let space = self.namespace(machine);
+        let before = self.address(machine);
         self.moves[machine] = self.moves[machine].wrapping_add(1);
         let after = self.address(machine);
         // Remove the old address first: with the first address of a subnet, the kernel also removes those added later.
@@ -218,7 +222,8 @@ impl Net {
     pub fn part(&self, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
             // Address the frames to a MAC address that no interface has.
-            let (space, at) = (self.namespace(from), self.address(to));
+            let space = self.namespace(from);
+            let at = self.address(to);
             ip(&format!("-n {space} neigh replace {at} lladdr 02:00:00:00:00:fe dev eth0 nud permanent"))
                 .expect("part two machines");
         }
@@ -230,7 +235,8 @@ impl Net {
     /// When `ip` fails.
     pub fn join(&self, one: usize, other: usize) {
         for (from, to) in [(one, other), (other, one)] {
-            let (space, at) = (self.namespace(from), self.address(to));
+            let space = self.namespace(from);
+            let at = self.address(to);
             ip(&format!("-n {space} neigh del {at} dev eth0")).expect("join two machines");
         }
     }
@@ -250,7 +256,9 @@ impl Net {
     /// When `ip` fails.
     pub(crate) fn cut_in_two(&self, machine: usize) -> Result<Joint, String> {
         let joint = Joint { switch: self.switch(), space: self.namespace(machine), machine };
-        let (switch, near, far) = (&joint.switch, cable(machine), joint.far());
+        let switch = &joint.switch;
+        let near = cable(machine);
+        let far = joint.far();
         ip(&format!("-n {switch} link add {far} type veth peer name plug{machine}"))?;
         // Without a physical interface in the path, the kernel would send many packets as one. Limit both ends to
         // single packets.

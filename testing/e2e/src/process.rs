@@ -14,9 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::ready::{
-    Ready, {self},
-};
+use crate::ready::{self, Ready};
 use crate::wait::until;
 
 /// Log lines that a failing test prints per process. `MUSTER_E2E_LOG_LINES` overrides it.
@@ -58,8 +56,10 @@ impl Process {
     /// Creates a process without starting it. Messages refer to it as `name`.
     pub fn new(name: impl Into<String>, program: PathBuf, args: impl IntoIterator<Item = String>) -> Self {
         let log = Log { lines: Arc::default(), since: Instant::now() };
-        let (args, name) = (args.into_iter().collect(), name.into());
-        let (env, left_behind) = (Vec::new(), Vec::new());
+        let args = args.into_iter().collect();
+        let name = name.into();
+        let env = Vec::new();
+        let left_behind = Vec::new();
         Self {
             name,
             program,

@@ -116,7 +116,9 @@ async fn datagrams(udp: UdpSocket, to: SocketAddr, heard: Arc<Mutex<Vec<u8>>>) {
                 let here = udp.local_addr().expect("it is bound").ip();
                 let socket = Arc::new(UdpSocket::bind((here, 0)).await.expect("a free port"));
                 onward.insert(from, Arc::clone(&socket));
-                let (udp, socket_back, heard) = (Arc::clone(&udp), Arc::clone(&socket), Arc::clone(&heard));
+                let udp = Arc::clone(&udp);
+                let socket_back = Arc::clone(&socket);
+                let heard = Arc::clone(&heard);
                 backward.spawn(async move {
                     let mut piece = vec![0; PIECE];
                     loop {

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 /// The pause between two checks is a twentieth of the time waited so far, within these limits. So a long wait leaves the
 /// processor to the servers, and the pause adds at most 5 ms or 5 % to a measured time or a deadline.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// Calls `look` until it returns a value, and returns that.
 ///
@@ -31,6 +31,6 @@ pub async fn until<T>(within: Duration, mut look: impl AsyncFnMut() -> Option<T>
         if last {
             return None;
         }
-        tokio::time::sleep((began.elapsed() / 20).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+        tokio::time::sleep((began.elapsed() / 20).clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }

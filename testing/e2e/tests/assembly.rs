@@ -420,7 +420,8 @@ async fn a_founder_on_the_registrys_machine_is_found() {
     cluster.registry.process = cluster.registry.process.in_netns(net.namespace(0));
     cluster.registry.start().await;
     for machine in 0..3 {
-        let (name, at) = (format!("n{}", machine + 1), net.address(machine));
+        let name = format!("n{}", machine + 1);
+        let at = net.address(machine);
         let registry = if machine == 0 { "localhost".to_owned() } else { net.address(0).to_string() };
         let args = ["-ra".to_owned(), format!("http://{registry}:8080")];
         let node = Node::new(&name, &cluster.folder(&name), args).on(net.namespace(machine), at.into());

@@ -20,8 +20,8 @@ async fn everything(client: &Client, revision: i64) -> Vec<KeyValue> {
 }
 
 async fn log_in(url: &str, name: &str) -> Client {
-    let (mut client, login) =
-        (connect(url).await.unwrap(), AuthenticateRequest { name: name.to_owned(), password: "secret".to_owned() });
+    let mut client = connect(url).await.unwrap();
+    let login = AuthenticateRequest { name: name.to_owned(), password: "secret".to_owned() };
     let token = eventually("a login", SOON, async || {
         client.call::<AuthenticateResponse>(Method::Authenticate, &login).await.ok()
     })
@@ -55,7 +55,8 @@ async fn fill(client: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut cluster = Cluster::start(1).await;
-    let (url, dir) = (cluster.endpoint(0), cluster.folder("backups"));
+    let url = cluster.endpoint(0);
+    let dir = cluster.folder("backups");
     fs::create_dir_all(&dir).unwrap();
     fill(&connect(&url).await.unwrap()).await;
     cluster.client().set_config("history_keep", "3h").await.unwrap();
@@ -69,20 +70,23 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
             put(&writer, format!("k/{:03}", number % 200), "later", 0).await;
         }
     });
-    let (backup, mut made) =
-        (["-e", &url, "-u", "root:secret", "backup", dir.to_str().unwrap(), "--keep", "2", "-o", "json"], Vec::new());
+    let backup = ["-e", &url, "-u", "root:secret", "backup", dir.to_str().unwrap(), "--keep", "2", "-o", "json"];
+    let mut made = Vec::new();
     for _ in 0..3 {
         made.push(muster(&backup).await.exits(0).json());
     }
     writes.abort();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
-    let (file, at) = (made[1]["file"].as_str().unwrap(), made[1]["revision"].as_i64().unwrap());
-    let (expected, mut seen) = (everything(&client, at).await, put(&client, "lost", "", 0).await);
+    let file = made[1]["file"].as_str().unwrap();
+    let at = made[1]["revision"].as_i64().unwrap();
+    let expected = everything(&client, at).await;
+    let mut seen = put(&client, "lost", "", 0).await;
     cluster.nodes[0].kill();
 
     let data = cluster.nodes[0].dir().display().to_string();
     assert!(muster(&["restore", file, "--data-dir", &data]).await.exits(1).err.contains("it is not empty"));
-    let (mut bytes, damaged) = (fs::read(file).unwrap(), dir.join("damaged").display().to_string());
+    let mut bytes = fs::read(file).unwrap();
+    let damaged = dir.join("damaged").display().to_string();
     bytes[100_000] ^= 1;
     for content in [&bytes[..], &bytes[..5_000]] {
         fs::write(&damaged, content).unwrap();
@@ -127,8 +131,10 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_of_etcd_is_restored_with_its_users() {
-    let (etcd, mut cluster) = (Etcd::single().await, Plan::new(1).without_registry().lay());
-    let (url, file) = (etcd.endpoint(), cluster.folder("etcd.db").display().to_string());
+    let etcd = Etcd::single().await;
+    let mut cluster = Plan::new(1).without_registry().lay();
+    let url = etcd.endpoint();
+    let file = cluster.folder("etcd.db").display().to_string();
     let source = connect(&url).await.unwrap();
     fill(&source).await;
     let expected = everything(&source, 0).await;
@@ -191,8 +197,10 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_follows_etcd_and_loses_no_write() {
     let (mut etcd, mut cluster) = tokio::join!(Etcd::single(), Cluster::start(3));
-    let (from, url) = (etcd.endpoint(), cluster.endpoint(0));
-    let (source, target) = (connect(&from).await.unwrap(), connect(&url).await.unwrap());
+    let from = etcd.endpoint();
+    let url = cluster.endpoint(0);
+    let source = connect(&from).await.unwrap();
+    let target = connect(&url).await.unwrap();
     fill(&source).await;
     put(&target, "old", "", 0).await;
     assert!(muster(&["-e", &url, "import", "--from-etcd", &from]).await.exits(1).err.contains("--replace"));
@@ -216,7 +224,8 @@ async fn an_import_follows_etcd_and_loses_no_write() {
         for number in 0..100 {
             put(&source, format!("new/{round}/{}", number % 30), number.to_string(), lease * (number % 2)).await;
         }
-        let (key, range_end) = (format!("k/{round}").into(), format!("k/{round}9").into());
+        let key = format!("k/{round}").into();
+        let range_end = format!("k/{round}9").into();
         source
             .call::<DeleteRangeResponse>(Method::DeleteRange, &DeleteRangeRequest { key, range_end, prev_kv: false })
             .await
@@ -232,7 +241,8 @@ async fn an_import_follows_etcd_and_loses_no_write() {
     }
     assert!(import.terminate(SOON + Duration::from_secs(30)).await.success(), "{}", import.whole_log());
 
-    let (source, target) = (connect(&from).await.unwrap(), connect(cluster.endpoint(1)).await.unwrap());
+    let source = connect(&from).await.unwrap();
+    let target = connect(cluster.endpoint(1)).await.unwrap();
     let content = |kvs: Vec<KeyValue>| kvs.into_iter().map(|kv| (kv.key, kv.value, kv.lease)).collect::<Vec<_>>();
     assert!(content(everything(&target, 0).await) == content(everything(&source, 0).await));
     let holder: LeaderResponse = target.call(Method::Leader, &LeaderRequest { name: "lock".into() }).await.unwrap();

@@ -114,7 +114,8 @@ async fn the_cluster() {
 
     // One node dies.
     let leader = cluster.leader().await;
-    let (dead, asked) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let asked = (leader + 2) % 3;
     let dead_name = cluster.nodes[dead].name().to_owned();
     at(&cluster, asked, &["remove", &dead_name]).await.exits(1);
     let down = format!("down={dead_name}");
@@ -134,7 +135,8 @@ async fn the_cluster() {
     let status = at(&cluster, asked, &["status"]).await.exits(0);
     assert!(status.out.contains("2 voters, 0 failures tolerated now"), "{}", status.out);
     eventually("the removed node is no concern", SOON, async || {
-        let (status, doctor) = (at(&cluster, asked, &["status"]).await, at(&cluster, asked, &["doctor"]).await);
+        let status = at(&cluster, asked, &["status"]).await;
+        let doctor = at(&cluster, asked, &["doctor"]).await;
         (!status.out.contains("no answer") && !doctor.out.contains("does not answer")).then_some(())
     })
     .await;

@@ -54,7 +54,8 @@ fn by_a_wrong_clock() {
     let waits: [(&str, fn()); 5] = [
         ("thread", || std::thread::sleep(WAIT)),
         ("condition", || {
-            let (never, lock) = (Condvar::new(), Mutex::new(()));
+            let never = Condvar::new();
+            let lock = Mutex::new(());
             drop(never.wait_timeout_while(lock.lock().unwrap(), WAIT, |()| true).unwrap());
         }),
         ("channel", || {
@@ -69,7 +70,9 @@ fn by_a_wrong_clock() {
             });
         }),
     ];
-    let (mut ahead, mut behind, mut right) = (0, 0, 0);
+    let mut ahead = 0;
+    let mut behind = 0;
+    let mut right = 0;
     for (what, wait) in waits {
         let since = kernel(ClockId::Monotonic);
         wait();

@@ -73,7 +73,9 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     assert!(!bob.is_finished());
 
     // Alice crashes: she neither renews nor releases her lock.
-    let (token, is_held, lease) = (alice.token(), alice.is_held(), alice.lease().id());
+    let token = alice.token();
+    let is_held = alice.is_held();
+    let lease = alice.lease().id();
     let earliest = Instant::now() + alice.lease().remaining();
     drop(alice);
     let bob = timeout(SOON, bob).await.unwrap().unwrap().unwrap();

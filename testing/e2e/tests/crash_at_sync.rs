@@ -58,7 +58,9 @@ impl SingleNode {
         let cluster = Plan::new(1).without_registry().args(&args).lay();
         let disk = Arc::new(Disk::mount().unwrap());
         std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
-        let (sent, chance, met) = (BTreeMap::new(), StdRng::seed_from_u64(seed), BTreeSet::new());
+        let sent = BTreeMap::new();
+        let chance = StdRng::seed_from_u64(seed);
+        let met = BTreeSet::new();
         Self { cluster, disk, sent, chance, kept, met }
     }
 

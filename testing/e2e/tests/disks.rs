@@ -190,7 +190,8 @@ async fn reads_that_wait_for_the_disk_hold_up_no_others() {
         let read = cluster.http.get(cluster.nodes[0].url(path)).query("timeout", "1s");
         read.within(Duration::from_secs(10)).send().await.map(|answer| answer.error().message).ok()
     });
-    let (errors, cached) = (join_all(reads).await, get(&cluster, "cached").await);
+    let errors = join_all(reads).await;
+    let cached = get(&cluster, "cached").await;
     disk.trouble(|trouble| trouble.stalled = false);
     let names_the_disk = |error: &Option<String>| error.as_ref().is_some_and(|text| text.contains("disk"));
     assert!(errors.iter().all(names_the_disk), "{errors:?}");
@@ -349,7 +350,8 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
     // More than a node queues for its disk, and less than the leader needs to purge its log.
     let writers: Vec<_> = (0..8)
         .map(|writer| {
-            let (http, url) = (cluster.http.clone(), cluster.nodes[0].url(&format!("/kv/long/{writer}-")));
+            let http = cluster.http.clone();
+            let url = cluster.nodes[0].url(&format!("/kv/long/{writer}-"));
             tokio::spawn(async move {
                 for n in 0..24 {
                     http.put(format!("{url}{n}"), vec![b'x'; HALF_A_MIB]).ok().await;

@@ -36,7 +36,8 @@ async fn the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost() {
         cluster.nodes[leader].start().await;
         cluster.settled().await;
     }
-    let (program, plain) = (program.stop().await, plain.stop().await);
+    let program = program.stop().await;
+    let plain = plain.stop().await;
     let next = |history: &muster_e2e::History| -> Vec<Duration> {
         kills.iter().map(|&kill| history.next_ack_after(kill).expect("writes went on")).collect()
     };
@@ -87,7 +88,8 @@ async fn all_nodes_are_killed_at_once_and_keep_their_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_the_leader_fails_no_write() {
     let mut cluster = Cluster::start(3).await;
-    let (mut undisturbed, mut slowest) = (Vec::new(), Vec::new());
+    let mut undisturbed = Vec::new();
+    let mut slowest = Vec::new();
     let mut where_from = Vec::new();
     for round in 0..rounds(2) {
         let leader = cluster.leader().await;
@@ -104,7 +106,8 @@ async fn stopping_the_leader_fails_no_write() {
         assert_eq!(status.code(), Some(0), "{}", cluster.nodes[leader].process.run_log());
         plain.more_acks(100, SOON).await;
         program.more_acks(30, SOON).await;
-        let (plain, program) = (plain.stop().await, program.stop().await);
+        let plain = plain.stop().await;
+        let program = program.stop().await;
         for history in [&plain, &program] {
             let failed: Vec<_> = history.not_acked().collect();
             assert!(failed.is_empty(), "{failed:#?}");
@@ -132,7 +135,8 @@ async fn a_transfer_of_the_leadership_fails_no_write() {
     let mut cluster = Cluster::start(3).await;
     let plain = Load::plain(&cluster.http, &cluster.endpoints(), "plain", 6);
     plain.more_acks(100, SOON).await;
-    let (mut took, mut handed_over) = (Vec::new(), Vec::new());
+    let mut took = Vec::new();
+    let mut handed_over = Vec::new();
     for round in 0..rounds(4) {
         let leader = cluster.leader().await;
         let to = (leader + 1 + round % 2) % 3;
@@ -178,7 +182,8 @@ async fn an_unresponsive_successor_is_skipped() {
     let mut took = Vec::new();
     for round in 0..rounds(2) {
         let leader = cluster.settled().await;
-        let (to, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        let to = (leader + 1) % 3;
+        let third = (leader + 2) % 3;
         let wanted = cluster.nodes[to].id(&cluster.http).await;
         let others = [cluster.endpoint(leader), cluster.endpoint(third)];
         let load = Load::plain(&cluster.http, &others, &format!("load{round}"), 3);
@@ -209,11 +214,14 @@ async fn an_unresponsive_successor_is_skipped() {
 async fn a_failed_transfer_ends_in_an_election_despite_reads() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.settled().await;
-    let (to, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (wanted, url) = (cluster.nodes[to].id(&cluster.http).await, cluster.nodes[leader].url("/kv/k"));
+    let to = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
+    let wanted = cluster.nodes[to].id(&cluster.http).await;
+    let url = cluster.nodes[leader].url("/kv/k");
     cluster.nodes[third].kill();
     let reads = tokio::spawn({
-        let (http, url) = (cluster.http.clone(), url.clone());
+        let http = cluster.http.clone();
+        let url = url.clone();
         async move {
             loop {
                 let _ = http.get(&url).send().await;
@@ -324,7 +332,8 @@ async fn an_unresponsive_leader_is_not_reported_as_missing() {
         if took > Duration::from_millis(200) {
             return None; // The machine is busy: an election may have begun.
         }
-        let (write, read) = (write.unwrap(), read.unwrap());
+        let write = write.unwrap();
+        let read = read.unwrap();
         for answer in [&write, &read] {
             assert!(!answer.is_ok() && !answer.text().contains("there is no leader"), "{}", answer.text());
         }

@@ -41,7 +41,8 @@ impl Proxy {
         let listener = TcpListener::bind(SocketAddr::new(registry.ip(), 0)).await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let proxy = Self { url, stuck: Arc::new(Mutex::new(stuck)), founder: Arc::default() };
-        let (stuck, founder) = (Arc::clone(&proxy.stuck), Arc::clone(&proxy.founder));
+        let stuck = Arc::clone(&proxy.stuck);
+        let founder = Arc::clone(&proxy.founder);
         tokio::spawn(async move {
             while let Ok((node, _)) = listener.accept().await {
                 tokio::spawn(carry(node, registry, Arc::clone(&stuck), Arc::clone(&founder)));
@@ -69,7 +70,8 @@ async fn carry(
     founder: Arc<Mutex<Option<Uuid>>>,
 ) -> std::io::Result<()> {
     let mut registry = TcpStream::connect(registry).await?;
-    let (mut asked, mut answered) = ([0; 16 * 1024], [0; 16 * 1024]);
+    let mut asked = [0; 16 * 1024];
+    let mut answered = [0; 16 * 1024];
     let mut request = Vec::new();
     loop {
         tokio::select! {
@@ -360,7 +362,8 @@ async fn a_node_with_a_peer_founds_no_cluster_for_a_new_registry() {
     cluster.usable().await;
     // The new registry has no data, so it would let the first node that asks bootstrap a cluster.
     cluster.registry.start().await;
-    let (peer, registry) = (cluster.nodes[0].peer().to_string(), cluster.registry.url());
+    let peer = cluster.nodes[0].peer().to_string();
+    let registry = cluster.registry.url();
     let late = cluster.add(&["-ra", &registry, "--join", &peer]);
     cluster.nodes[late].start().await;
     cluster.settled().await;

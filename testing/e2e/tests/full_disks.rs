@@ -72,7 +72,8 @@ async fn becomes_leader(cluster: &Cluster, node: usize) {
 async fn a_leader_with_a_full_disk_transfers_the_leadership() {
     let Some((disks, mut cluster)) = on_disks(&[]).await else { return };
     let full = cluster.settled().await;
-    let (process, id) = (cluster.nodes[full].process.pid(), cluster.nodes[full].id(&cluster.http).await);
+    let process = cluster.nodes[full].process.pid();
+    let id = cluster.nodes[full].id(&cluster.http).await;
     assert_eq!(put(&cluster, full, "before").await, 201);
     let load = Load::plain(&cluster.http, &cluster.endpoints(), "load", 3);
     load.more_acks(50, SOON).await;
@@ -264,7 +265,8 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
     write_all("after", "all").await;
     read_all("after").await;
     for refusal in refusals {
-        let (status, error) = (refusal.status, refusal.error());
+        let status = refusal.status;
+        let error = refusal.error();
         let is_refused = matches!(status, 503 | 507) && error.outcome == Some(Outcome::NotApplied);
         assert!(is_refused && error.message.contains("full"), "{status} {error:?}");
     }
@@ -278,7 +280,8 @@ async fn a_follower_that_is_full_for_long_still_votes() {
     const MANY: usize = 1_200;
     let Some((disks, mut cluster)) = on_disks(&[]).await else { return };
     let leader = cluster.settled().await;
-    let (full, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let full = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     disks[full].fill(0);
     is_full(&cluster, full, true).await;
     for n in 0..MANY {
@@ -299,7 +302,8 @@ async fn a_follower_with_a_full_log_follows_the_next_leader() {
         return;
     };
     let leader = cluster.settled().await;
-    let (full, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let full = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     disks[full].fill(STARVED);
     is_full(&cluster, full, true).await;
     // More than the follower's preallocated log segments can hold.

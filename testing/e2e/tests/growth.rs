@@ -138,7 +138,8 @@ async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
     let mut cluster = Cluster::start(3).await;
     let id = cluster.status(0).await.cluster_id;
     let leader = cluster.leader().await;
-    let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let dead_id = cluster.nodes[dead].id(&cluster.http).await;
     // Another cluster with the same name and its own data.
     let mut strangers = Plan::new(1).without_registry().lay();
@@ -147,7 +148,8 @@ async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
     strangers.http.put(strangers.nodes[0].url("/kv/theirs"), "1").ok().await;
     assert!(strangers.nodes[0].stop().await.success());
     // Its node gets the address and the ports of a dead member of the first cluster, and uses the same registry.
-    let (http, peer) = (cluster.nodes[dead].http(), cluster.nodes[dead].peer());
+    let http = cluster.nodes[dead].http();
+    let peer = cluster.nodes[dead].peer();
     cluster.nodes[dead].kill();
     let args = strangers.nodes[0].process.args_mut();
     for (flag, at) in [("--http", http), ("--peer", peer)] {

@@ -41,7 +41,9 @@ fn mib(bytes: u64) -> String {
 async fn works(http: &Http, url: &str, rounds: usize) -> Vec<Duration> {
     let mut times = Vec::with_capacity(rounds);
     for n in 0..rounds {
-        let (url, value, since) = (format!("{url}/kv/works/{n}"), vec![b'v'; 20_000], Instant::now());
+        let url = format!("{url}/kv/works/{n}");
+        let value = vec![b'v'; 20_000];
+        let since = Instant::now();
         http.put(&url, value.clone()).within(PATIENCE).ok().await;
         let read = http.get(&url).query("consistency", "linearizable").within(PATIENCE).ok().await;
         assert_eq!(read.body, value);
@@ -55,7 +57,8 @@ async fn ten_thousand_idle_connections_do_no_harm() {
     const MANY: usize = 10_000;
     let Some(()) = needs("many open files", open_files(MANY as u64 + 1_000)) else { return };
     let cluster = lone().await;
-    let (node, registry) = (&cluster.nodes[0], &mut registry_beside(&cluster));
+    let node = &cluster.nodes[0];
+    let registry = &mut registry_beside(&cluster);
     registry.start().await;
     let before = works(&cluster.http, &node.endpoint(), 30).await;
     let at_rest = node.process.resident_bytes();
@@ -315,7 +318,8 @@ async fn strangers_at_the_peer_port_do_not_block_peers() {
     let leader = cluster.leader().await;
     let to = cluster.nodes[leader].peer();
     let members = cluster.nodes[leader].members(&cluster.http).await.unwrap();
-    let (id, cluster_id) = (members.local, members.cluster_id.unwrap());
+    let id = members.local;
+    let cluster_id = members.cluster_id.unwrap();
     let at_rest = cluster.nodes[leader].process.resident_bytes();
     let files = || std::fs::read_dir(format!("/proc/{}/fd", cluster.nodes[leader].process.pid())).unwrap().count();
     let few = files();

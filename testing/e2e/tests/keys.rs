@@ -173,7 +173,8 @@ impl Writers {
     /// Stops the writers. The client library must have lost no write. Plain requests may only have failed at nodes that
     /// were stopping or stopped.
     async fn lost_no_more_than_restarts_cost(self) {
-        let (program, plain) = (self.program.stop().await, self.plain.stop().await);
+        let program = self.program.stop().await;
+        let plain = self.plain.stop().await;
         assert_eq!(program.not_acked().count(), 0, "{:#?}", program.not_acked().collect::<Vec<_>>());
         for write in plain.not_acked() {
             let (Fate::Failed(why) | Fate::Unknown(why)) = &write.fate else { continue };
@@ -212,7 +213,8 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     let (readable, bytes) = heard(&taps, "rotate/");
     assert!(!readable && bytes > 10_000, "{bytes} bytes");
 
-    let (mut old, mut file) = (first, mine);
+    let mut old = first;
+    let mut file = mine;
     // Each key change closes all connections between the members, while writes are in flight.
     for round in 0..CHANGES {
         let fresh = write(&cluster.folder(&format!("keys-new-{round}")), &[&new_key().await]);
@@ -352,7 +354,8 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
     let reports = removal.await.unwrap().unwrap();
     assert!(reports.iter().all(|report| report.ring == names[1..]), "{reports:?}");
     assert_eq!(cluster.everything(followers[1], "under-way/").await.len(), 40);
-    let (first, last) = (revisions.first().unwrap(), revisions.last().unwrap());
+    let first = revisions.first().unwrap();
+    let last = revisions.last().unwrap();
     assert_eq!(last - first, 39, "a repeated write was applied twice");
     assert_eq!(cluster.status(leader).await.term, term, "the leader did not change");
 }

@@ -143,7 +143,8 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
     let mut cluster = Cluster::start(3).await;
     let all = ids(&cluster).await;
     let leader = cluster.leader().await;
-    let (dead, next) = ((leader + 1) % 3, (leader + 2) % 3);
+    let dead = (leader + 1) % 3;
+    let next = (leader + 2) % 3;
     let remove = |node: usize| {
         cluster.http.post(cluster.nodes[leader].url(&format!("/cluster/members/{}/remove", all[node])), &json!({}))
     };

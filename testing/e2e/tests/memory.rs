@@ -22,7 +22,8 @@ async fn ten_thousand_keys_at_rest() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let writer = |writer: usize| {
-        let (http, endpoints) = (cluster.http.clone(), endpoints.clone());
+        let http = cluster.http.clone();
+        let endpoints = endpoints.clone();
         async move {
             for n in (writer..KEYS).step_by(WRITERS) {
                 let url = format!("{}/kv/key/{n:06}", endpoints[n % endpoints.len()]);

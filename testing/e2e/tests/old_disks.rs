@@ -38,7 +38,8 @@ async fn comes_back_as_another(cluster: &mut Cluster, node: usize, before: Uuid)
 async fn an_old_disk_does_not_vote_after_a_full_restart() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;
-    let (old, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old = (leader + 1) % 3;
+    let behind = (leader + 2) % 3;
     let before = cluster.nodes[old].id(&cluster.http).await;
     assert!(cluster.nodes[old].stop().await.success());
     let backup = cluster.folder("backup");

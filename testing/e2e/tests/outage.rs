@@ -22,7 +22,8 @@ async fn without_writes(
     lose: impl Fn(&mut Cluster, usize),
     bring_back: impl AsyncFn(&mut Cluster, usize),
 ) {
-    let (mut plain, mut library) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut library = Vec::new();
     for round in 0..rounds(3) {
         let leader = cluster.settled().await;
         let stay: Vec<String> = (0..3).filter(|&node| node != leader).map(|node| cluster.endpoint(node)).collect();
@@ -36,7 +37,8 @@ async fn without_writes(
         program.more_acks(20, SOON).await;
         bring_back(cluster, leader).await;
         let settled = cluster.settled().await;
-        let (load, program) = (load.stop().await, program.stop().await);
+        let load = load.stop().await;
+        let program = program.stop().await;
         plain.push(load.next_ack_after(lost).expect("writes went on"));
         library.push(program.next_ack_after(lost).expect("writes went on"));
         load.check(&cluster.everything(settled, &format!("plain{round}/")).await);

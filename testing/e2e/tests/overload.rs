@@ -23,7 +23,7 @@ const AT_ONCE: Duration = Duration::from_millis(50);
 /// Much shorter than the timeout of a write, on a machine that is busy with 5,000 others.
 const NO_WAIT: Duration = Duration::from_secs(10);
 /// A normal write without any load.
-const USUAL: Duration = Duration::from_millis(50);
+const USUAL_LATENCY: Duration = Duration::from_millis(50);
 /// Longer than it takes to send all writes and to observe the refusals.
 const WAITS: &str = "60s";
 const GIVES_UP: Duration = Duration::from_secs(70);
@@ -55,7 +55,8 @@ async fn write(http: Http, endpoint: String, key: String, value: String) -> Resp
     let started = Instant::now();
     let call = http.put(format!("{endpoint}/kv/{key}"), value.clone()).query("timeout", WAITS).within(GIVES_UP);
     let result = call.send().await;
-    let (fate, ended) = (Fate::of(&result), Instant::now());
+    let fate = Fate::of(&result);
+    let ended = Instant::now();
     let answer = result.ok();
     let after = answer.as_ref().and_then(|answer| answer.header("retry-after").map(str::to_owned));
     Response {
@@ -156,7 +157,7 @@ impl Overloaded {
         let history = History { writes: self.responses.into_iter().map(|response| response.write).collect() };
         let counts = history.counts();
         figure(what, &format!("{counts}; all answered after {} ms, then a normal write: {text}", answered.as_millis()));
-        assert!(median < bound(USUAL, 10), "{text}");
+        assert!(median < bound(USUAL_LATENCY, 10), "{text}");
         history.check(&self.cluster.same_everywhere("crowd/").await);
         history.acked().count()
     }
@@ -167,7 +168,7 @@ async fn thousands_of_surplus_writes_are_refused() {
     const MANY: usize = 5_000;
     const WAVE: usize = 500;
     /// 64 KiB per accepted write: its connection (about 20 KiB), its request and its log entry. 256 MiB in total.
-    const MOST: u64 = IN_FLIGHT as u64 * (64 << 10);
+    const MAX_GROWTH: u64 = IN_FLIGHT as u64 * (64 << 10);
     let Some(()) = needs("many open files", open_files(MANY as u64 * 2 + 1_000)) else { return };
     let mut overloaded = Overloaded::new().await;
     // Send the writes in waves. If all connections were opened at once, some would stay silent for more than 5 s, and
@@ -191,7 +192,7 @@ async fn thousands_of_surplus_writes_are_refused() {
     let grown = overloaded.grown();
     figure("a write beyond 4,096 in flight is refused", &took);
     figure("memory of a leader with 4,096 writes in flight", &format!("{} MiB more", grown >> 20));
-    assert!(grown < MOST, "{} MiB", grown >> 20);
+    assert!(grown < MAX_GROWTH, "{} MiB", grown >> 20);
     let acked = overloaded.ends_well("thousands of writes").await;
     assert!(acked > IN_FLIGHT / 2, "{acked} of {IN_FLIGHT} accepted writes were acknowledged");
 }
@@ -203,7 +204,7 @@ async fn long_values_beyond_the_memory_limit_are_refused() {
     const FIT: usize = (BODIES / LONG as u64) as usize;
     const MANY: usize = 2 * FIT;
     /// Four copies of each accepted value: the request, the log entry, and one for each follower.
-    const MOST: u64 = 4 * BODIES;
+    const MAX_GROWTH: u64 = 4 * BODIES;
     let value = |n: usize| format!("{n:015}-{}", "x".repeat(LONG));
     let mut overloaded = Overloaded::new().await;
     for n in 0..MANY {
@@ -216,7 +217,7 @@ async fn long_values_beyond_the_memory_limit_are_refused() {
     let grown = overloaded.grown();
     figure("a long value beyond the limit of 64 MiB is refused", &took);
     figure("memory of a leader with 64 MiB of values in flight", &format!("{} MiB more", grown >> 20));
-    assert!(grown < MOST, "{} MiB", grown >> 20);
+    assert!(grown < MAX_GROWTH, "{} MiB", grown >> 20);
     let acked = overloaded.ends_well("long values").await;
     assert!(acked > FIT / 2, "{acked} of {FIT} accepted writes were acknowledged");
 }

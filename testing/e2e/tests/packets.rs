@@ -35,7 +35,8 @@ async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -
     let path = |name: String| folder.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("keys".into()), muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
     let port = format!("{PORT}");
-    let (full, least) = (FULL.end().to_string(), FULL.start().to_string());
+    let full = FULL.end().to_string();
+    let least = FULL.start().to_string();
     let sealed = format!("udp dport {port} @th,88,8 & 1 == 1");
     let kinds = [
         ("datagrams", format!("udp dport {port}")),

@@ -63,7 +63,8 @@ async fn a_leader_without_a_majority_refuses_writes() {
     figure("leader disconnected, leader after the reconnection", if settled == leader { "the old" } else { "the new" });
     load.more_acks(30, SOON).await;
     // Stop the writers before reading the data. Otherwise the latest writes would appear to be lost.
-    let (history, doomed) = (load.stop().await, doomed.stop().await);
+    let history = load.stop().await;
+    let doomed = doomed.stop().await;
     let read = cluster.http.get(cluster.nodes[leader].url("/kv/before?consistency=linearizable")).ok().await;
     assert_eq!(read.text(), "2");
     let there = cluster.everything(settled, "").await;
@@ -249,7 +250,8 @@ async fn one_way(way: Way, of_leader: bool) {
     net.mend(cut_off);
     let settled = cluster.settled().await;
     load.more_acks(30, SOON).await;
-    let (history, doomed) = (load.stop().await, doomed.stop().await);
+    let history = load.stop().await;
+    let doomed = doomed.stop().await;
     let there = cluster.everything(settled, "").await;
     history.check(&there);
     doomed.check(&there);

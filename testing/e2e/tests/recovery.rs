@@ -58,7 +58,8 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     // A short lease: the registry keeps its record until it has forgotten the dead nodes.
     let mut cluster = Plan::new(3).registry_args(&["--lease", "2s"]).start().await;
     let leader = cluster.leader().await;
-    let (survivor, lost) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
+    let survivor = (leader + 1) % 3;
+    let lost = [leader, (leader + 2) % 3];
     let old = cluster_id(&cluster, survivor).await;
     let before = Load::plain(&cluster.http, &cluster.endpoints(), "before", 3);
     before.more_acks(150, SOON).await;
@@ -299,7 +300,8 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
         assert_eq!(put(&cluster, leader, &format!("sealed/{n}"), "10s").await.0, 201);
     }
     cluster.same_everywhere("sealed/").await;
-    let (survivor, old) = ((leader + 1) % 3, cluster_id(&cluster, leader).await.to_string());
+    let survivor = (leader + 1) % 3;
+    let old = cluster_id(&cluster, leader).await.to_string();
     let lost = [leader, (leader + 2) % 3];
     cluster.nodes[survivor].kill();
     let dir = cluster.nodes[survivor].dir().to_owned();

@@ -8,9 +8,7 @@ use muster_api::users::Token;
 use muster_client::http::{Credentials, Login};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, put};
-use muster_e2e::http::{
-    Http, {self},
-};
+use muster_e2e::http::{self, Http};
 use muster_e2e::{Cluster, eventually};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status, grpc};

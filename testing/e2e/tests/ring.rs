@@ -213,7 +213,8 @@ async fn total(cluster: &Cluster, metric: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_moves_no_value_between_equal_owners() {
-    let (cluster, value) = (Cluster::start(3).await, "x".repeat(500_000));
+    let cluster = Cluster::start(3).await;
+    let value = "x".repeat(500_000);
     put(&cluster, 0, "key", "first").await;
     settled(&cluster, 3).await;
     cluster.http.put(at(&cluster, 0, "/d/photo"), value.as_str()).query("w", "all").ok().await;
@@ -326,7 +327,8 @@ async fn a_silent_owner_fails_no_request() {
     settled(&cluster, 4).await;
     cluster.nodes[3].process.pause();
     for number in 0..60 {
-        let (key, node) = (format!("key{number}"), number % 3);
+        let key = format!("key{number}");
+        let node = number % 3;
         let write = cluster.http.put(at(&cluster, node, &format!("/d/{key}")), "new").query("timeout", "5s");
         write.ok().await;
         assert_eq!(get(&cluster, (node + 1) % 3, &key).await.body, b"new");
@@ -411,7 +413,8 @@ async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
     put(&cluster, 0, "key", "old").await;
     settled(&cluster, 4).await;
     let gone = cluster.nodes[3].id(&cluster.http).await;
-    let (http, endpoint) = (cluster.http.clone(), cluster.endpoint(0));
+    let http = cluster.http.clone();
+    let endpoint = cluster.endpoint(0);
     let change = async |path: String| {
         http.post(format!("{endpoint}{path}"), &serde_json::json!({})).send().await.unwrap().status
     };
@@ -481,7 +484,8 @@ async fn the_ring_continues_from_one_disk() {
     }
     cluster.nodes[1].wipe();
     // The third machine keeps only what it has of the ring.
-    let (dir, kept) = (cluster.nodes[2].dir().to_owned(), cluster.folder("kept"));
+    let dir = cluster.nodes[2].dir().to_owned();
+    let kept = cluster.folder("kept");
     std::fs::rename(dir.join("ring"), &kept).unwrap();
     cluster.nodes[2].wipe();
     std::fs::create_dir_all(&dir).unwrap();

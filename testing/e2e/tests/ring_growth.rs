@@ -89,7 +89,9 @@ impl Way {
 
 impl Load {
     fn start(cluster: &Cluster) -> Self {
-        let (open, seen, stop) = (Arc::new(RwLock::new(cluster.endpoints())), Arc::default(), Arc::default());
+        let open = Arc::new(RwLock::new(cluster.endpoints()));
+        let seen = Arc::default();
+        let stop = Arc::default();
         let mut load = Self { http: cluster.http.clone(), open, seen, stop, clients: Vec::new() };
         for client in 0..CLIENTS {
             let way = match client % 2 {
@@ -142,7 +144,8 @@ async fn work(client: usize, way: Way, seen: Arc<Mutex<Seen>>, stop: Arc<AtomicB
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        let (key, value) = (format!("load/{client}/{}", turn % KEYS), turn.to_string());
+        let key = format!("load/{client}/{}", turn % KEYS);
+        let value = turn.to_string();
         for write in [Some(value.as_str()), None] {
             tokio::time::sleep(PACE).await;
             let since = Instant::now();
@@ -209,7 +212,8 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
         cluster.nodes[victim].kill();
         load.more().await;
         present.retain(|node| *node != victim);
-        let (endpoint, name) = (cluster.endpoint(present[0]), cluster.nodes[victim].name().to_owned());
+        let endpoint = cluster.endpoint(present[0]);
+        let name = cluster.nodes[victim].name().to_owned();
         eventually("the dead node is removed", SOON, async || {
             (muster(&["--endpoint", &endpoint, "remove", &name]).await.status == Some(0)).then_some(())
         })
@@ -233,7 +237,8 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
         let mut commands = JoinSet::new();
         for node in &leaving {
             load.close(&cluster.endpoint(*node)).await;
-            let (endpoint, name) = (cluster.endpoint(present[0]), cluster.nodes[*node].name().to_owned());
+            let endpoint = cluster.endpoint(present[0]);
+            let name = cluster.nodes[*node].name().to_owned();
             commands.spawn(async move { muster(&["--endpoint", &endpoint, "leave", &name]).await.exits(0) });
         }
         commands.join_all().await;

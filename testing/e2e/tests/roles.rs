@@ -89,7 +89,8 @@ async fn token(endpoint: &str, user: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_call_allows_exactly_the_callers_in_the_table() {
     let cluster = Cluster::start(1).await;
-    let (url, web) = (cluster.endpoint(0), http::builder(&Default::default()).build().unwrap());
+    let url = cluster.endpoint(0);
+    let web = http::builder(&Default::default()).build().unwrap();
     let client = connect(&url).await.unwrap();
     for (id, key) in [(1, "a/k"), (2, "b")] {
         client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
@@ -212,17 +213,16 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
         as_root(&url, command).await;
     }
     muster(&["-e", &url, "--user", "root:wrong", "get", "a/k"]).await.exits(1);
-    let (ann, http) = (token(&url, "ann").await, cluster.http.clone());
+    let ann = token(&url, "ann").await;
+    let http = cluster.http.clone();
     let get =
         |url: String, token: &str| http.get(format!("{url}/kv/a/k")).header("Authorization", format!("Bearer {token}"));
 
     // A new node lets no request in while it gets the users.
     let new = cluster.add(&[]);
     cluster.nodes[new].start().await;
-    let (read, write) = (
-        http.get(cluster.nodes[new].url("/kv?consistency=linearizable")),
-        http.put(cluster.nodes[new].url("/kv/a/k"), "x"),
-    );
+    let read = http.get(cluster.nodes[new].url("/kv?consistency=linearizable"));
+    let write = http.put(cluster.nodes[new].url("/kv/a/k"), "x");
     for answer in <[_; 2]>::from(tokio::join!(read.send(), write.send())) {
         assert!(matches!(answer.as_ref().unwrap().status, 401 | 503), "{answer:?}");
     }
@@ -290,9 +290,11 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
     cluster.nodes[..2].iter().for_each(|node| node.process.pause());
     cluster.nodes[2].start().await;
 
-    let (http, late) = (&cluster.http, &cluster.nodes[2]);
+    let http = &cluster.http;
+    let late = &cluster.nodes[2];
     let client = connect(late.endpoint()).await.unwrap();
-    let (read, write) = (prefix("k"), PutRequest { key: "k".into(), ..Default::default() });
+    let read = prefix("k");
+    let write = PutRequest { key: "k".into(), ..Default::default() };
     let resume = async {
         let waiting = async || late.metric::<u64>(http, "muster_http_in_flight").await.filter(|count| *count >= 4);
         eventually("the requests wait for a leader", SOON, waiting).await;

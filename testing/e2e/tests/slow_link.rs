@@ -79,7 +79,8 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
     cluster.nodes[away].stop().await;
-    let (left, mut value) = (index(&cluster, leader, "last_log").await, dense());
+    let left = index(&cluster, leader, "last_log").await;
+    let mut value = dense();
     for key in 0..52 {
         write(&cluster, leader, key, &mut value).await;
     }
@@ -118,7 +119,9 @@ async fn a_follower_slower_than_the_writes_does_not_keep_the_log() {
     let leader = cluster.leader().await;
     let slow = (leader + 1) % 3;
     let Some(()) = needs("tc", net.narrow(slow, 4_000, 200)) else { return };
-    let (left, mut written, mut value) = (index(&cluster, leader, "last_log").await, 0, dense());
+    let left = index(&cluster, leader, "last_log").await;
+    let mut written = 0;
+    let mut value = dense();
     while index(&cluster, leader, "purged").await <= left {
         assert!(written < 100, "the leader has purged nothing of {written} MB");
         write(&cluster, leader, 0, &mut value).await;
@@ -140,7 +143,8 @@ async fn a_snapshot_gets_through_a_slow_link() {
     let away = (leader + 1) % 3;
     cluster.nodes[away].stop().await;
     // Each value is one frame of a snapshot.
-    let (left, mut value) = (index(&cluster, leader, "last_log").await, "x".repeat(VALUE));
+    let left = index(&cluster, leader, "last_log").await;
+    let mut value = "x".repeat(VALUE);
     while index(&cluster, leader, "purged").await <= left {
         value.push('x');
         cluster.http.put(cluster.nodes[leader].url("/kv/long"), value.clone()).ok().await;
@@ -181,8 +185,10 @@ async fn reads_do_not_wait_for_forwarded_values() {
         }
     };
     let url = cluster.nodes[follower].url("/kv/none?consistency=linearizable");
-    let (began, second) = (Instant::now(), Duration::from_secs(1));
-    let (mut in_time, mut late) = (0, 0);
+    let began = Instant::now();
+    let second = Duration::from_secs(1);
+    let mut in_time = 0;
+    let mut late = 0;
     let reads = async {
         while began.elapsed() < 6 * second {
             match cluster.http.get(&url).within(second).send().await {

@@ -30,7 +30,8 @@ struct Peak {
 impl Peak {
     fn watch(pid: u32) -> Self {
         let peak = Self { highest: Arc::default(), stop: Arc::default() };
-        let (highest, stop) = (peak.highest.clone(), peak.stop.clone());
+        let highest = peak.highest.clone();
+        let stop = peak.stop.clone();
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 highest.fetch_max(status_bytes(pid, "RssAnon:").unwrap_or(0), Ordering::Relaxed);
@@ -65,7 +66,8 @@ fn mib(bytes: u64) -> String {
 /// Waits until a process's memory no longer shrinks, and returns it.
 async fn at_rest(cluster: &Cluster, node: usize) -> u64 {
     let weigh = || cluster.nodes[node].process.anonymous_bytes().expect("it runs");
-    let (mut lowest, mut since) = (weigh(), Instant::now());
+    let mut lowest = weigh();
+    let mut since = Instant::now();
     until(SOON, async || {
         let now = weigh();
         if now < lowest - lowest / 50 {
@@ -86,7 +88,8 @@ async fn a_snapshot_needs_little_memory_at_both_ends() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let writer = |first: usize| {
-        let (http, node) = (cluster.http.clone(), cluster.endpoint(leader));
+        let http = cluster.http.clone();
+        let node = cluster.endpoint(leader);
         async move {
             for n in (first..values).step_by(4) {
                 http.put(format!("{node}/kv/big/{n:06}"), noise(n as u64)).ok().await;
@@ -106,7 +109,8 @@ async fn a_snapshot_needs_little_memory_at_both_ends() {
     cluster.nodes[newcomer].ready().await;
     let mut receiver_before = cluster.nodes[newcomer].process.anonymous_bytes().unwrap();
     let mut sent = false;
-    let (http, last) = (cluster.http.clone(), format!("/kv/big/{:06}", values - 1));
+    let http = cluster.http.clone();
+    let last = format!("/kv/big/{:06}", values - 1);
     eventually("the new node has all data", within, async || {
         let status = cluster.nodes[leader].status(&http).await?;
         sent |= status.learners.iter().chain(&status.voters).any(|replica| replica.snapshot_percent.is_some());
@@ -119,7 +123,8 @@ async fn a_snapshot_needs_little_memory_at_both_ends() {
     })
     .await;
     let took = since.elapsed();
-    let (sender_peak, receiver_peak) = (sender.end(), receiver.end());
+    let sender_peak = sender.end();
+    let receiver_peak = receiver.end();
     assert!(sent, "the new node did not need a snapshot, so nothing was tested");
     let text = format!(
         "{} in {:.1} s; the sender grew from {} to {}, the receiver from {} to {}",

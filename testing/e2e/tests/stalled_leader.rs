@@ -68,7 +68,8 @@ async fn write(http: Http, nodes: Vec<String>, acked: Arc<Acked>) {
 /// Reads the last acknowledged key at a node, linearizably, until it is told to stop. Returns the number of answers and
 /// the outdated ones.
 async fn read(http: Http, node: String, acked: Arc<Acked>) -> (u64, Vec<String>) {
-    let (mut answered, mut old) = (0, Vec::new());
+    let mut answered = 0;
+    let mut old = Vec::new();
     while !acked.stop.load(Ordering::SeqCst) {
         let newest = acked.newest.load(Ordering::SeqCst);
         let call = http.get(format!("{node}/kv/n/{newest}")).query("consistency", "linearizable");
@@ -163,7 +164,8 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     enough(20).await;
     acked.stop.store(true, Ordering::SeqCst);
     writer.await.unwrap();
-    let (mut answered, mut old) = (0, Vec::new());
+    let mut answered = 0;
+    let mut old = Vec::new();
     for reader in readers {
         let (more, others) = reader.await.unwrap();
         answered += more;

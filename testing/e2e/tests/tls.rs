@@ -30,7 +30,10 @@ fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
 async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
-    let (ca, token, cert, key) = (file("ca.pem"), file("token"), file("server.pem"), file("server.key"));
+    let ca = file("ca.pem");
+    let token = file("token");
+    let cert = file("server.pem");
+    let key = file("server.key");
     let tls = ["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca, "--registry-token", &token];
     let mut cluster = Plan::new(0).without_registry().registry_args(&tls).args(&tls).lay();
     let ip = cluster.ip.to_string();
@@ -59,9 +62,11 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         let node = cluster.add(&["-ra", &registry, "--registry-ca", &ca, "--bootstrap-expect", "2"]);
         cluster.nodes[node].start().await;
     }
-    let (plain, url) = (cluster.endpoint(0), cluster.endpoint(0).replace("http:", "https:"));
+    let plain = cluster.endpoint(0);
+    let url = cluster.endpoint(0).replace("http:", "https:");
     let by = async |user: &str, command: &[&str]| {
-        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
+        let cert = file(&format!("{user}.pem"));
+        let key = file(&format!("{user}.key"));
         let flags = ["-r", &registry, "--registry-token", &token, "--ca", &ca, "--cert", &cert, "--key", &key];
         muster_reading(&[&flags, command].concat(), b"").await
     };
@@ -119,7 +124,8 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     // The common name is the user, in both protocols.
     by("root", &["-e", &url, "user", "add", "root", "--no-password"]).await.exits(0);
     let etcd_by = async |user: &str, command: &[&str]| {
-        let (cert, key) = (file(&format!("{user}.pem")), file(&format!("{user}.key")));
+        let cert = file(&format!("{user}.pem"));
+        let key = file(&format!("{user}.key"));
         etcdctl(&url, &[&["--cacert", &ca, "--cert", &cert, "--key", &key], command].concat()).await
     };
     assert!(etcd_by("root", &["member", "list"]).await.exits(0).out.contains(&url));

@@ -73,12 +73,13 @@ async fn no_write_is_lost_when_disks_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_judges_find_missing_syncs() {
+async fn the_checkers_find_missing_syncs() {
     let had = Net::new(1).and_then(|_| Disk::mount().map_err(|error| error.to_string()));
     let Some(_) = needs("root, network namespaces and /dev/fuse", had) else { return };
-    // The run ends as soon as the judges find the defect. The first blackout may come before there are acknowledged
+    // The run ends as soon as the checkers find the defect. The first blackout may come before there are acknowledged
     // writes to lose.
-    let (length, faults) = (Duration::from_secs(30), vec!["blackout".to_owned()]);
+    let length = Duration::from_secs(30);
+    let faults = vec!["blackout".to_owned()];
     let plan = Plan {
         seed: 6,
         length,
@@ -92,19 +93,20 @@ async fn the_judges_find_missing_syncs() {
     let report = run(&plan, &|line| eprintln!("{line}")).await.expect("a run");
     // Only reports of lost writes count. Other reports, such as nodes that do not start with these disks, prove
     // nothing.
-    let found = report.violations.iter().any(|violation| Control::Unsynced.is_found_by(violation.judge));
+    let found = report.violations.iter().any(|violation| Control::Unsynced.is_found_by(violation.checker));
     assert!(found, "{}: {:?}", report.record.counts(), report.violations);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_judges_find_deliberate_defects() {
+async fn the_checkers_find_deliberate_defects() {
     let Some(_) = needs("root and network namespaces", Net::new(1)) else { return };
     for control in [Control::StaleReads, Control::TwiceApplied, Control::TwiceUnsaid, Control::Minority] {
-        let (length, faults) = (Duration::from_secs(12), vec!["alone".to_owned()]);
+        let length = Duration::from_secs(12);
+        let faults = vec!["alone".to_owned()];
         let plan =
             Plan { seed: 3, length, nodes: 3, disks: false, keys: false, from: None, faults, control: Some(control) };
         let report = run(&plan, &|line| eprintln!("{line}")).await.expect("a run");
-        let found = report.violations.iter().any(|violation| control.is_found_by(violation.judge));
+        let found = report.violations.iter().any(|violation| control.is_found_by(violation.checker));
         assert!(found, "{control:?}: {:?}", report.violations);
     }
 }

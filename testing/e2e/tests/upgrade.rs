@@ -120,7 +120,8 @@ async fn has_new_version(cluster: &Cluster) {
 
 /// An upgraded node must serve etcd's API and backups, and another node must see its write.
 async fn serves_grpc_and_backups(cluster: &Cluster, new: usize, other: usize) {
-    let (endpoint, backup) = (cluster.endpoint(new), tempfile::tempdir().unwrap());
+    let endpoint = cluster.endpoint(new);
+    let backup = tempfile::tempdir().unwrap();
     let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
     let read = cluster.http.get(cluster.nodes[other].url("/kv/grpc")).query("min_revision", revision).ok().await;
     assert_eq!(read.text(), "new");

@@ -70,7 +70,8 @@ impl Sockets {
             self.near.send(&text(number)).unwrap();
         }
         self.far.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-        let (mut heard, mut buffer) = (Vec::new(), [0; 2_000]);
+        let mut heard = Vec::new();
+        let mut buffer = [0; 2_000];
         while let Ok(length) = self.far.recv(&mut buffer) {
             heard.push(buffer[..length].to_vec());
         }
@@ -145,7 +146,8 @@ fn traffic_of_the_spared_address_is_unchanged() {
         let at = SocketAddr::from((net.address(1), 0));
         move || UdpSocket::bind(at)
     });
-    let (near, far) = (UdpSocket::bind((net.host(), 0)).unwrap(), far.unwrap());
+    let near = UdpSocket::bind((net.host(), 0)).unwrap();
+    let far = far.unwrap();
     let flips = Some(Flips { one_in: 1, kind: Flip::Unnoticed, spared: net.host() });
     let wire = Wire::lay(&net, 1, &Trouble { flips, ..Trouble::default() }, 4).unwrap();
     far.set_read_timeout(Some(SOON)).unwrap();
@@ -171,7 +173,8 @@ async fn a_long_stream_passes_the_cable_unchanged() {
     let to = listener.local_addr().unwrap();
     let dialled = within(&net, 1, move || std::net::TcpStream::connect(to)).unwrap();
     dialled.set_nonblocking(true).unwrap();
-    let (mut near, mut far) = (TcpStream::from_std(dialled).unwrap(), listener.accept().await.unwrap().0);
+    let mut near = TcpStream::from_std(dialled).unwrap();
+    let mut far = listener.accept().await.unwrap().0;
     let sent: Vec<u8> = (0..4_000_000_u32).map(|at| (at ^ (at >> 9)) as u8).collect();
     for _ in ["out", "in"] {
         let mut heard = vec![0; sent.len()];

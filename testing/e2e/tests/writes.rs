@@ -50,7 +50,8 @@ async fn writes_through_any_node_are_readable_on_any_other() {
     }
     // Linearizable reads directly after each write must never return an older value.
     for n in 0..50 {
-        let (writer, reader) = (n % 3, (n + 1) % 3);
+        let writer = n % 3;
+        let reader = (n + 1) % 3;
         cluster.http.put(cluster.nodes[writer].url("/kv/again"), n.to_string()).ok().await;
         let read = cluster.http.get(cluster.nodes[reader].url("/kv/again")).query("consistency", "linearizable");
         assert_eq!(read.ok().await.text(), n.to_string());
@@ -205,7 +206,8 @@ async fn a_counter_kept_by_compare_and_set_counts_every_increment() {
     let cluster = Cluster::start(3).await;
     let zero = cluster.http.put(cluster.nodes[0].url("/kv/counter"), "0").ok().await.revision();
     let count = |node: usize| {
-        let (http, url) = (cluster.http.clone(), cluster.nodes[node].url("/kv/counter"));
+        let http = cluster.http.clone();
+        let url = cluster.nodes[node].url("/kv/counter");
         async move {
             let mut done = 0;
             while done < EACH {
@@ -390,7 +392,8 @@ async fn many_of_the_largest_values_do_not_block_writes() {
     let mut cluster = Plan::new(3).args(&patient).start().await;
     let mut puts = JoinSet::new();
     for n in 0..12 {
-        let (http, url) = (cluster.http.clone(), cluster.nodes[n % 3].url(&format!("/kv/large/{n}")));
+        let http = cluster.http.clone();
+        let url = cluster.nodes[n % 3].url(&format!("/kv/large/{n}"));
         puts.spawn(async move {
             // Which writes the leader combines is random, so repeat the test. Some writes may time out or exceed a
             // limit.

@@ -94,7 +94,8 @@ pub fn synced(folder: &Path) -> io::Result<()> {
     let sync = sync();
     // If copying fails, the previous copy stays, as if the sync had not happened.
     if sync.reached_disk && try_with(|_| ()).is_some() {
-        let (copy, new) = (beside(folder, "synced"), beside(folder, "syncing"));
+        let copy = beside(folder, "synced");
+        let new = beside(folder, "syncing");
         drop(std::fs::remove_dir_all(&new));
         if copy_folder(folder, &new).is_ok() {
             drop(std::fs::remove_dir_all(&copy));
@@ -181,7 +182,8 @@ pub fn keep(folder: &Path) -> io::Result<()> {
 /// # Errors
 /// If the files cannot be moved.
 pub fn restore(folder: &Path, power_failed: bool) -> io::Result<()> {
-    let (kept, synced) = (beside(folder, "kept"), beside(folder, "synced"));
+    let kept = beside(folder, "kept");
+    let synced = beside(folder, "synced");
     let (from, other) = if power_failed { (&synced, &kept) } else { (&kept, &synced) };
     if folder.exists() {
         std::fs::remove_dir_all(folder)?;
@@ -215,7 +217,8 @@ fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Copies a file without its holes, because journals are created with their full size.
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
-    let (source, target) = (File::open(from)?, File::create(to)?);
+    let source = File::open(from)?;
+    let target = File::create(to)?;
     target.set_len(source.metadata()?.len())?;
     let mut at = 0;
     loop {

@@ -32,7 +32,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(ip: IpAddr, clock: Duration, rng: StdRng) -> Self {
-        let (datagrams, listeners) = (BTreeMap::new(), BTreeMap::new());
+        let datagrams = BTreeMap::new();
+        let listeners = BTreeMap::new();
         let disk = Disk::default();
         Self { ip, powered: true, clock, rng, disk, slept: 0, datagrams, listeners, next_port: EPHEMERAL }
     }

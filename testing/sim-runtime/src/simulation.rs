@@ -14,9 +14,7 @@ use crate::disk::{Moment, Sectors};
 use crate::disturbances::Disturbances;
 use crate::link::Link;
 use crate::net::Sent;
-use crate::world::{
-    Millis, with, {self},
-};
+use crate::world::{self, Millis, with};
 
 const STEP: Duration = Duration::from_millis(1);
 

@@ -95,7 +95,8 @@ fn a_lossy_stream_stays_in_order_and_is_reproducible() {
 #[test]
 fn a_dead_process_refuses_but_a_dead_machine_is_silent() {
     for power_fails in [false, true] {
-        let (mut sim, received) = (two(3), Messages::default());
+        let mut sim = two(3);
+        let received = Messages::default();
         sim.start(B, echo);
         let messages = received.clone();
         sim.start(A, || async move {
@@ -127,7 +128,8 @@ fn a_dead_process_refuses_but_a_dead_machine_is_silent() {
 
 #[test]
 fn a_stream_continues_after_a_cut() {
-    let (mut sim, received) = (two(4), Messages::default());
+    let mut sim = two(4);
+    let received = Messages::default();
     sim.start(B, echo);
     let messages = received.clone();
     sim.start(A, || async move {
@@ -149,7 +151,8 @@ fn a_stream_continues_after_a_cut() {
 
 #[test]
 fn datagrams_are_lost_duplicated_and_cut() {
-    let (mut sim, received) = (two(5), Messages::default());
+    let mut sim = two(5);
+    let received = Messages::default();
     let messages = received.clone();
     sim.start(B, || async move {
         let socket = UdpSocket::bind(at(B)).await.unwrap();
@@ -187,13 +190,16 @@ fn datagrams_are_lost_duplicated_and_cut() {
 
 #[test]
 fn a_paused_process_sees_the_time_that_has_passed() {
-    let (mut sim, received) = (two(6), Messages::default());
+    let mut sim = two(6);
+    let received = Messages::default();
     let messages = received.clone();
     sim.start(A, || async move {
-        let (start, wall) = (Instant::now(), wall_clock());
+        let start = Instant::now();
+        let wall = wall_clock();
         sleep(Duration::from_millis(100)).await;
         sleep(Duration::from_millis(100)).await;
-        let (passed, shown) = (start.elapsed(), wall_clock() - wall);
+        let passed = start.elapsed();
+        let shown = wall_clock() - wall;
         messages.add(format!("{} {}", passed.as_millis() >= 5_000, shown >= Duration::from_secs(3_600)));
     });
     run_for(&mut sim, 50);

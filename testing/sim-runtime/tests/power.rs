@@ -5,9 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_sim_runtime::disk::{
-    Journal, Moment, Sectors, {self},
-};
+use muster_sim_runtime::disk::{self, Journal, Moment, Sectors};
 use muster_sim_runtime::net::UdpSocket;
 use muster_sim_runtime::{Disturbances, Simulation};
 
@@ -22,8 +20,10 @@ fn two_syncs(fails: Option<(u64, Moment)>) -> (Vec<bool>, Vec<u8>, Sectors) {
     if let Some((number, moment)) = fails {
         sim.fail_power_at_sync(0, number, moment);
     }
-    let (results, file) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(vec![0_u8; 1024])));
-    let (synced, writes) = (results.clone(), file.clone());
+    let results = Arc::new(Mutex::new(Vec::new()));
+    let file = Arc::new(Mutex::new(vec![0_u8; 1024]));
+    let synced = results.clone();
+    let writes = file.clone();
     sim.start(0, || async move {
         let mut journal = Journal::default();
         for sector in 0..2 {

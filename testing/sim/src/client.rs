@@ -88,7 +88,7 @@ pub struct Worker {
     pub nodes: Nodes,
     /// Records the operations.
     pub recorder: Recorder,
-    /// A defect that the judges must find.
+    /// A defect that the checkers must find.
     pub control: Option<Control>,
 }
 

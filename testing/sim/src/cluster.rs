@@ -8,14 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_node::flags::{
-    Flags, Recover, {self},
-};
+use muster_node::flags::{self, Flags, Recover};
 use muster_node::members::identity::Identity;
 use muster_node::model::Author;
 use muster_node::raft::{EngineRole, Replication};
 use muster_node::startup::parts::{Data, End, Parts};
-use muster_node::startup::recovery::{self};
+use muster_node::startup::recovery;
 use muster_node::storage::StorageOptions;
 use muster_ring_core::Layout;
 use muster_sim_runtime::{Simulation, disk};
@@ -107,7 +105,8 @@ impl Cluster {
         }
         let requests = Nodes::default();
         (0..count).for_each(|node| requests.set(node, None));
-        let (recorder, transfers) = (Recorder::default(), Arc::default());
+        let recorder = Recorder::default();
+        let transfers = Arc::default();
         let mut this = Self {
             sim,
             requests,

@@ -141,10 +141,8 @@ pub(crate) fn watch(keyspace: Arc<Keyspace>, prefix: String, from: u64) -> mpsc:
                 keyspace.watch(Keys::Prefix(prefix.into()), Some(from), Freshness::default(), TIMEOUT).await?;
             while tell(Message::Completed(watcher.progress())).await {
                 for event in tokio::time::timeout(PROGRESS, watcher.next()).await.unwrap_or(Ok(Vec::new()))? {
-                    let (value, previous) = (
-                        event.current.as_ref().map(|current| text(&current.value)),
-                        event.previous.as_ref().map(found),
-                    );
+                    let value = event.current.as_ref().map(|current| text(&current.value));
+                    let previous = event.previous.as_ref().map(found);
                     if !tell(Message::Event(Change {
                         revision: event.at.revision,
                         key: text(&event.key),

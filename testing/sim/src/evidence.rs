@@ -80,11 +80,13 @@ impl ActiveFault {
             Fault::Kill | Fault::KillAll => each(&restarted),
             Fault::PowerOff | Fault::PowerOffAll => each(&|before, now| {
                 let Sectors { lost, kept } = now.sectors;
-                let (lost, kept) = (lost - before.sectors.lost, kept - before.sectors.kept);
+                let lost = lost - before.sectors.lost;
+                let kept = kept - before.sectors.kept;
                 Some(format!("{}, {lost} of {} unsynced sectors lost", restarted(before, now)?, lost + kept))
             }),
             Fault::WipedDisk => each(&|before, now| {
-                let (before, now) = (before.identity?, now.identity?);
+                let before = before.identity?;
+                let now = now.identity?;
                 (before != now).then(|| format!("was {before}, is {now}"))
             }),
             Fault::Pause | Fault::PauseAll | Fault::LostMajority => each(&|before, now| {

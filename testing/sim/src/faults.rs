@@ -245,7 +245,8 @@ pub fn repair(cluster: &mut Cluster) {
 
 /// Chooses a node: often the leader, otherwise any.
 fn victim(cluster: &mut Cluster) -> usize {
-    let (any, prefers_leader) = (cluster.sim.draw(0..cluster.count()), cluster.sim.draw(0..2) == 0);
+    let any = cluster.sim.draw(0..cluster.count());
+    let prefers_leader = cluster.sim.draw(0..2) == 0;
     cluster.leader().filter(|_| prefers_leader).unwrap_or(any)
 }
 

@@ -1,6 +1,6 @@
 //! Checks the layouts of the ring that the nodes use over time.
 //!
-//! | judge | property |
+//! | checker | property |
 //! |---|---|
 //! | `placed` | a slot has distinct owners, and never fewer than before; [at rest](is_at_rest), all nodes own equal parts |
 //! | `epochs` | a version names one layout, no node returns to an older one, and a slot takes only the allowed steps |
@@ -85,21 +85,24 @@ impl Layouts {
     }
 
     /// Returns the violations so far, with at most one slot for each version.
-    pub fn judge(&self) -> Vec<Violation> {
-        let conflicts = self.conflicts.iter().map(|what| Violation { judge: "epochs", what: what.clone() });
+    pub fn check(&self) -> Vec<Violation> {
+        let conflicts = self.conflicts.iter().map(|what| Violation { checker: "epochs", what: what.clone() });
         let mut violations: Vec<Violation> = conflicts.collect();
         for (version, layout) in &self.by_version {
             // All nodes may skip a version.
             let before = self.by_version.get(&(version - 1));
             violations.extend(layout.slots.iter().enumerate().find_map(|(at, slot)| {
                 let was = before.map(|before| &before.slots[at * before.slots.len() / layout.slots.len()]);
-                let judge = match was {
+                let checker = match was {
                     Some(was) if was == slot => return None,
                     _ if !is_placed(layout, slot) => "placed",
                     Some(was) if slot.epoch != *version || !may_follow(was, slot) => "epochs",
                     _ => return None,
                 };
-                Some(Violation { judge, what: format!("version {version} changes slot {at} from {was:?} to {slot:?}") })
+                Some(Violation {
+                    checker,
+                    what: format!("version {version} changes slot {at} from {was:?} to {slot:?}"),
+                })
             }));
         }
         violations

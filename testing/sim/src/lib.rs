@@ -2,12 +2,12 @@
 //! joining code.
 //!
 //! Everything runs in one thread and in virtual time. Faults and client operations follow from a seed, so every failure
-//! can be reproduced. The judges of the torture test check the observations of the clients.
+//! can be reproduced. The checkers of the torture test check the observations of the clients.
 //!
 //! ```text
 //! run -- cluster -- machines 0..n: a node without HTTP -- service <-- requests -- clients (on their own machine)
 //!    |       +----- faults: kill, power, pause, cut, loss, delay, clocks
-//!    +-- record -- judges (from muster-e2e)
+//!    +-- record -- checkers (testing/support)
 //! ```
 //!
 //! This crate is empty unless it is built with `--cfg simulated --cfg tokio_unstable`.

@@ -58,7 +58,8 @@ mod simulated {
             course::record(folder);
             return ExitCode::SUCCESS;
         }
-        let (began, mut failed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut failed = 0;
         for seed in arguments.from..arguments.from + arguments.count {
             let plan = Plan { seed, ..Plan::default() };
             let report = run(&plan);

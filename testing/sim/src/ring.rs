@@ -31,20 +31,22 @@ pub struct RingClient {
     pub recorder: Recorder,
     /// How many owners have to answer.
     pub consistency: Consistency,
-    /// Reads only the copy of one node, like a server that does not ask a majority. The judges must find this.
+    /// Reads only the copy of one node, like a server that does not ask a majority. The checkers must find this.
     pub reads_one_copy: bool,
 }
 
 impl RingClient {
     /// A client that asks for majorities, and adds its operations to the cluster's record.
     pub fn new(cluster: &Cluster, number: usize) -> Self {
-        let (nodes, recorder) = (cluster.requests.clone(), cluster.recorder.clone());
+        let nodes = cluster.requests.clone();
+        let recorder = cluster.recorder.clone();
         Self { number, nodes, recorder, consistency: Consistency::Quorum, reads_one_copy: false }
     }
 
     /// Reads a key through a node, or writes it, without waiting for the answer.
     pub fn begin(&self, cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Answer<RingAnswer> {
-        let (client, key) = (self.clone(), key.to_owned());
+        let client = self.clone();
+        let key = key.to_owned();
         spawn(cluster, async move { client.perform(node, &key, write).await })
     }
 
@@ -90,7 +92,9 @@ impl RingExecutor for RingClient {
     }
 
     async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingAnswer {
-        let (client, key, began) = (self.number, key.to_owned(), self.recorder.now());
+        let client = self.number;
+        let key = key.to_owned();
+        let began = self.recorder.now();
         let answer = match self.reads_one_copy && write.is_none() {
             true => Ok(self.read_copy(asked, &key).await),
             false => {

@@ -80,8 +80,9 @@ impl RingFaults {
     /// Sends the requests, once the fault has begun.
     pub(crate) fn send(&mut self, cluster: &mut Cluster) {
         self.delete = self.write_deleted_key(cluster, None);
-        // The judges expect majorities, so these writes are not in their record.
-        let (consistency, recorder) = (Consistency::Count(1), Recorder::default());
+        // The checkers expect majorities, so these writes are not in their record.
+        let consistency = Consistency::Count(1);
+        let recorder = Recorder::default();
         let client = RingClient { consistency, recorder, ..RingClient::new(cluster, 0) };
         for (node, number) in (0..cluster.count()).flat_map(|node| (0..KEYS).map(move |number| (node, number))) {
             let key = format!("one/{}/{number}", self.round);
@@ -137,11 +138,11 @@ impl RingFaults {
     }
 
     /// Looks for acknowledged values that are lost. Call this once the replicas are equal.
-    pub(crate) fn judge(&self, cluster: &mut Cluster) -> Result<Vec<Violation>, String> {
+    pub(crate) fn check(&self, cluster: &mut Cluster) -> Result<Vec<Violation>, String> {
         let copies = copies(cluster)?;
         let lost =
             self.writes.iter().filter(|write| write.is_acked() && !copies.values().any(|copy| write.is_in(copy)));
-        Ok(lost.map(|write| Violation { judge: "kept by one", what: format!("no node has {write:?}") }).collect())
+        Ok(lost.map(|write| Violation { checker: "kept by one", what: format!("no node has {write:?}") }).collect())
     }
 
     fn deleted_key(&self) -> String {
@@ -149,8 +150,8 @@ impl RingFaults {
     }
 
     fn write_deleted_key(&self, cluster: &mut Cluster, value: Option<String>) -> Answer<RingAnswer> {
-        let (client, node) =
-            (RingClient::new(cluster, cluster.count() + self.round), cluster.sim.draw(0..cluster.count()));
+        let client = RingClient::new(cluster, cluster.count() + self.round);
+        let node = cluster.sim.draw(0..cluster.count());
         client.begin(cluster, node, &self.deleted_key(), Some(RingWrite { value, context: None }))
     }
 }

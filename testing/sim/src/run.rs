@@ -1,4 +1,4 @@
-//! One run: the nodes form a cluster, clients use it while faults happen, and the judges check the record.
+//! One run: the nodes form a cluster, clients use it while faults happen, and the checkers check the record.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,9 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use muster_ring_core::Step;
 use muster_sim_runtime::Millis;
 use muster_test_support::checkers::minority::NOTICED_WITHIN;
-use muster_test_support::checkers::{
-    Violation, {self},
-};
+use muster_test_support::checkers::{self, Violation};
 use muster_test_support::history::control::Control as ClientControl;
 use muster_test_support::history::coordination;
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
@@ -52,7 +50,7 @@ pub struct Plan {
     pub seed: u64,
     /// The possible faults. All kinds if this is empty.
     pub faults: Vec<Fault>,
-    /// A defect that the judges must find.
+    /// A defect that the checkers must find.
     pub control: Option<Control>,
 }
 
@@ -74,7 +72,7 @@ pub enum Control {
 pub struct Report {
     /// All observations.
     pub record: Record,
-    /// The violations that the judges found.
+    /// The violations that the checkers found.
     pub violations: Vec<Violation>,
     /// The faults of the ring that have occurred.
     pub situations: BTreeSet<Situation>,
@@ -95,7 +93,7 @@ pub fn run(plan: &Plan) -> Report {
     let mut violations = run.execute(plan).unwrap_or_else(|what| {
         run.log(format!("the run fails: {what}"));
         run.list_remaining_data();
-        vec![Violation { judge: "run", what }]
+        vec![Violation { checker: "run", what }]
     });
     let mut record = run.cluster.recorder.with(std::mem::take);
     if plan.control == Some(Control::HalvesAreBearable) {
@@ -105,17 +103,18 @@ pub fn run(plan: &Plan) -> Report {
             .for_each(|injection| injection.fault = injection.fault.replace("Halves", "CutOff"));
     }
     // A failed run is judged as well, because the failure may hide a lost write.
-    let mut judged = checkers::judge(&record);
+    let mut judged = checkers::check(&record);
     if !violations.is_empty() && record.copies.is_empty() {
         // No node could be read, so nothing is known about lost writes.
-        judged.retain(|violation| violation.judge != "durable");
+        judged.retain(|violation| violation.checker != "durable");
     }
     violations.extend(judged);
-    violations.extend(run.cluster.layouts.judge());
+    violations.extend(run.cluster.layouts.check());
     violations
-        .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { judge: "served", what }));
+        .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { checker: "served", what }));
     run.cluster.sim.note(format!("{:?} {:?} {:?}", record.operations, record.ring, record.coordination));
-    let (trace, traces) = (run.cluster.sim.trace(), run.cluster.sim.traces().to_vec());
+    let trace = run.cluster.sim.trace();
+    let traces = run.cluster.sim.traces().to_vec();
     let situations = run.ring.situations;
     Report { violations, situations, trace, traces, log: run.log, length: muster_sim_runtime::now(), record }
 }
@@ -159,7 +158,7 @@ impl Run {
             self.wait_until_complete("the start")?;
         }
         self.cluster.set_founded();
-        // The judges count revisions from here on.
+        // The checkers count revisions from here on.
         let begin = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
         self.perform(0, begin)?;
         for number in 0..count {
@@ -172,7 +171,9 @@ impl Run {
                 .sim
                 .spawn(self.cluster.clients(), worker.work(Script::new(plan.seed, number), self.stop.clone()));
             if number < COORDINATORS && plan.control.is_none() {
-                let (door, seed, stop) = (self.worker(number), plan.seed, self.stop.clone());
+                let door = self.worker(number);
+                let seed = plan.seed;
+                let stop = self.stop.clone();
                 self.cluster
                     .sim
                     .spawn(self.cluster.clients(), async move { coordination::work(&door, seed, number, &stop).await });
@@ -198,7 +199,7 @@ impl Run {
         self.wait_until_at_rest()?;
         self.wait_until_equal()?;
         spawn(&self.cluster, self.ring_client(count).read_all()).try_wait(&mut self.cluster)?;
-        self.ring.judge(&mut self.cluster)
+        self.ring.check(&mut self.cluster)
     }
 
     /// Starts a node once the ring has data, and waits until slots move. The first fault then meets the move.
@@ -214,7 +215,9 @@ impl Run {
         self.wait_until("the join", |cluster| has_joined(cluster).then_some(()).ok_or("no members".to_owned()))?;
         self.ring.situations.insert(Situation::NodeJoins);
         // This explains why requests to the node have failed so far.
-        let (fault, on, evidence) = ("LateJoin".to_owned(), format!("n{node}"), "slots move".to_owned());
+        let fault = "LateJoin".to_owned();
+        let on = format!("n{node}");
+        let evidence = "slots move".to_owned();
         let injection =
             Injection { fault, on, began: 0, ended, recovered: Some(self.cluster.recorder.now()), evidence };
         self.cluster.recorder.with(|record| record.injections.push(injection));
@@ -222,7 +225,8 @@ impl Run {
     }
 
     fn inject_faults(&mut self, faults: &[Fault]) -> Result<(), String> {
-        let (count, among) = (self.cluster.count(), if faults.is_empty() { &ALL[..] } else { faults });
+        let count = self.cluster.count();
+        let among = if faults.is_empty() { &ALL[..] } else { faults };
         let faults: Vec<Fault> = among.iter().copied().filter(|fault| fault.suits(count)).collect();
         if faults.is_empty() {
             return Err(format!("none of {among:?} has an effect on {count} nodes"));
@@ -350,7 +354,9 @@ impl Run {
         let ended = self.cluster.recorder.now();
         let recovered = self.writes_everywhere()?.then(|| self.cluster.recorder.now());
         // A fault without an effect does not count.
-        let (mut names, mut on, mut evidence) = (Vec::new(), Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut on = Vec::new();
+        let mut evidence = Vec::new();
         for begun in active {
             let effect = begun.evidence(&self.cluster);
             self.log(format!("{:?} ends: {}", begun.fault, effect.as_deref().unwrap_or("no effect")));
@@ -360,7 +366,9 @@ impl Run {
                 evidence.push(effect);
             }
         }
-        let (fault, on, evidence) = (names.join(" and "), on.join(", "), evidence.join("; "));
+        let fault = names.join(" and ");
+        let on = on.join(", ");
+        let evidence = evidence.join("; ");
         if !names.is_empty() {
             let injection = Injection { fault: fault.clone(), on, began, ended, recovered, evidence };
             self.cluster.recorder.with(|record| record.injections.push(injection));
@@ -405,7 +413,8 @@ impl Run {
                     return Ok(false);
                 }
                 self.probes += 1;
-                let (key, value) = (format!("probe/{node}"), format!("probe-{}", self.probes));
+                let key = format!("probe/{node}");
+                let value = format!("probe-{}", self.probes);
                 let get = Call::Get { key: key.clone(), freshness: Freshness::Linearizable };
                 let put = Call::Put { key, value, condition: Condition::Always, again: None };
                 if self.perform(node, put)?.is_acked() && matches!(self.perform(node, get)?, Seen::Read { .. }) {
@@ -439,7 +448,8 @@ impl Run {
     }
 
     fn worker(&self, number: usize) -> Worker {
-        let (nodes, recorder) = (self.cluster.requests.clone(), self.cluster.recorder.clone());
+        let nodes = self.cluster.requests.clone();
+        let recorder = self.cluster.recorder.clone();
         Worker { number, nodes, recorder, control: None }
     }
 

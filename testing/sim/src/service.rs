@@ -6,17 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_node::model::{
-    Author, Idempotency, Origin, PageQuery, RetryMark, WriteError, Written, {self},
-};
+use muster_node::model::{self, Author, Idempotency, Origin, PageQuery, RetryMark, WriteError, Written};
 use muster_node::service::kv::Keyspace;
 use muster_node::startup::parts::SimulatedRing;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record};
 use muster_sim_runtime::disk;
-use muster_test_support::history::coordination::{
-    Ask, Message, Reply, {self},
-};
+use muster_test_support::history::coordination::{self, Ask, Message, Reply};
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Seen};
 use muster_test_support::history::ring::{RingAnswer, RingWrite};
 use tokio::sync::{mpsc, oneshot};
@@ -58,7 +54,8 @@ pub struct RingCopy {
 /// Serves requests until the queue is closed.
 pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: mpsc::UnboundedReceiver<Request>) {
     while let Some(request) = requests.recv().await {
-        let (keyspace, ring) = (keyspace.clone(), ring.clone());
+        let keyspace = keyspace.clone();
+        let ring = ring.clone();
         tokio::spawn(async move {
             match request {
                 Request::Log(call, answer) => send(answer, perform(&keyspace, call).await),
@@ -141,7 +138,8 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
                 (query.start_after, query.revision) = (read.data.next(), Some(read.data.revision));
                 if !read.data.more {
                     all.retain(|(key, _): &(String, Found)| !key.starts_with(coordination::ALL));
-                    let (applied, staleness) = (Some(read.data.revision), read.staleness.map(millis));
+                    let applied = Some(read.data.revision);
+                    let staleness = read.staleness.map(millis);
                     return Seen::Listed { found: all, applied, staleness };
                 }
             }

@@ -1,7 +1,7 @@
 //! Power failures at every fifth sync of a node, once before and once after the data reaches the disk.
 //!
 //! Every run executes the same script: the nodes form a cluster, and clients write until segments, snapshots and purges
-//! of the log have happened. After the failure the node restarts, and the judges check the record.
+//! of the log have happened. After the failure the node restarts, and the checkers check the record.
 //!
 //! `MUSTER_SYNCS=1..999` tries all syncs, and `MUSTER_SYNCS=7..8` only one. `MUSTER_SEEDS` sets the number or the range
 //! of seeds, which determine the delays of the network and the fate of unsynced sectors.
@@ -72,7 +72,8 @@ impl Run {
     }
 
     fn worker(&self) -> Worker {
-        let (nodes, recorder) = (self.cluster.requests.clone(), self.cluster.recorder.clone());
+        let nodes = self.cluster.requests.clone();
+        let recorder = self.cluster.recorder.clone();
         Worker { number: 0, nodes, recorder, control: None }
     }
 
@@ -133,7 +134,7 @@ fn script(seed: u64, count: usize, crash: Option<Crash>) -> (Record, Vec<u64>) {
     run.cluster.set_founded();
     let worker = run.worker();
     run.run_client(async move {
-        // The judges count revisions from here on.
+        // The checkers count revisions from here on.
         list("nothing/", &worker, 0).await;
         // Two concurrent writes, so that some batches of the log have two entries.
         for number in (0..WRITES).step_by(2) {
@@ -160,11 +161,14 @@ fn script(seed: u64, count: usize, crash: Option<Crash>) -> (Record, Vec<u64>) {
     if let Some(crash) = crash {
         // The run is identical until the failure, so the sync must have happened.
         let failed = run.failed.unwrap_or_else(|| panic!("{crash:?}: the sync was never reached"));
-        let (began, sectors) = (failed * 1_000, run.cluster.sim.sectors(crash.node));
-        let (fault, evidence) = (format!("{crash:?}"), format!("at {failed} ms, {sectors:?}"));
+        let began = failed * 1_000;
+        let sectors = run.cluster.sim.sectors(crash.node);
+        let fault = format!("{crash:?}");
+        let evidence = format!("at {failed} ms, {sectors:?}");
         let on = format!("n{}", crash.node);
         // This test has no limit for the recovery.
-        let (ended, recovered) = (began, Some(began));
+        let ended = began;
+        let recovered = Some(began);
         record.injections.push(Injection { fault, on, began, ended, recovered, evidence });
     }
     (record, syncs)
@@ -194,7 +198,7 @@ fn fail_at_syncs(count: usize, node: usize) {
         println!("seed {seed}: syncs {chosen:?} of {all:?} of n{node} of {count}");
         for (sync, moment) in chosen.flat_map(|sync| [(sync, Moment::Before), (sync, Moment::After)]) {
             let (record, _) = script(seed, count, Some(Crash { node, sync, moment }));
-            let what: Vec<String> = checkers::judge(&record).iter().take(5).map(ToString::to_string).collect();
+            let what: Vec<String> = checkers::check(&record).iter().take(5).map(ToString::to_string).collect();
             let reproduce = format!("MUSTER_SEEDS={seed}..{} MUSTER_SYNCS={sync}..{}", seed + 1, sync + 1);
             assert!(what.is_empty(), "{reproduce} n{node} of {count}, {moment:?}: {what:#?}\n{:?}", record.injections);
         }

@@ -1,4 +1,4 @@
-//! Shows that the judges of the ring's layouts reject broken ones.
+//! Shows that the checkers of the ring's layouts reject broken ones.
 
 use std::sync::Arc;
 
@@ -26,17 +26,19 @@ fn layout(version: u64, slots: &[Slot]) -> Arc<Layout> {
     Arc::new(Layout { version, copies: 2, members, slots: slots.to_vec(), ..Layout::default() })
 }
 
-/// The judges that object if a node uses these versions of a slot.
+/// The checkers that object if a node uses these versions of a slot.
 fn objections(versions: [(u64, Slot); 2]) -> Vec<&'static str> {
     let mut layouts = Layouts::default();
     versions.into_iter().for_each(|(version, slot)| layouts.note(id(0), &layout(version, &[slot]), 0));
-    layouts.judge().iter().map(|violation| violation.judge).collect()
+    layouts.check().iter().map(|violation| violation.checker).collect()
 }
 
 #[test]
 fn only_the_allowed_steps_pass() {
-    let (old, fill, switch) = (stable(1, &[0, 1]), moving(1, Fill, &[0, 2]), moving(1, Switch, &[0, 2]));
-    for (was, slot, judge) in [
+    let old = stable(1, &[0, 1]);
+    let fill = moving(1, Fill, &[0, 2]);
+    let switch = moving(1, Switch, &[0, 2]);
+    for (was, slot, checker) in [
         (&old, moving(2, Fill, &[0, 2]), None),
         (&fill, moving(2, Switch, &[0, 2]), None),
         (&switch, stable(2, &[0, 2]), None),
@@ -49,7 +51,7 @@ fn only_the_allowed_steps_pass() {
         (&fill, moving(2, Switch, &[0, 3]), Some("epochs")),
         (&switch, stable(2, &[0, 1]), Some("epochs")),
     ] {
-        assert_eq!(objections([(1, was.clone()), (2, slot.clone())]), judge.as_slice(), "{was:?} to {slot:?}");
+        assert_eq!(objections([(1, was.clone()), (2, slot.clone())]), checker.as_slice(), "{was:?} to {slot:?}");
     }
 }
 

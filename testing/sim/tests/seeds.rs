@@ -26,14 +26,16 @@ fn seeds() -> Range<u64> {
 
 fn run_without_violation(plan: &Plan) -> Report {
     let report = run(plan);
-    let (seed, what) = (plan.seed, report.violations.iter().take(5).map(ToString::to_string).collect::<Vec<_>>());
+    let seed = plan.seed;
+    let what = report.violations.iter().take(5).map(ToString::to_string).collect::<Vec<_>>();
     assert!(what.is_empty(), "MUSTER_SEEDS={seed}..{}:\n{}\n{what:#?}", seed + 1, report.log.join("\n"));
     report
 }
 
 #[test]
 fn acknowledged_writes_are_never_lost() {
-    let (mut acked, mut faults) = (0, BTreeSet::new());
+    let mut acked = 0;
+    let mut faults = BTreeSet::new();
     for seed in seeds() {
         let report = run_without_violation(&Plan { seed, ..Plan::default() });
         acked += report.record.operations.iter().filter(|done| done.acked().is_some()).count();
@@ -88,22 +90,23 @@ fn a_seed_gives_the_same_run_on_a_busy_machine() {
 /// Nodes refuse snapshots when little space is free. So with the real disk, other programs once changed the runs.
 #[test]
 fn nodes_see_the_free_space_of_a_simulated_disk() {
-    let (mut sim, dir) = (Simulation::new(1), tempfile::tempdir().unwrap());
+    let mut sim = Simulation::new(1);
+    let dir = tempfile::tempdir().unwrap();
     let machine = sim.add(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
     let free = sim.within(machine, || Storage::open(dir.path(), &options).unwrap().status().disk.free_bytes);
     assert_eq!(free, disk::FREE_BYTES);
 }
 
-/// Checks that one of the judges finds a defect within a few seeds.
-fn detects(faults: &[Fault], control: Control, judges: &[&str]) {
+/// Checks that one of the checkers finds a defect within a few seeds.
+fn detects(faults: &[Fault], control: Control, checkers: &[&str]) {
     let found = (1..20).find_map(|seed| {
         let report = run(&Plan { seed, faults: faults.to_vec(), control: Some(control) });
-        let all: BTreeSet<&str> = report.violations.iter().map(|violation| violation.judge).collect();
-        let found = report.violations.iter().find(|violation| judges.contains(&violation.judge)).cloned()?;
+        let all: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
+        let found = report.violations.iter().find(|violation| checkers.contains(&violation.checker)).cloned()?;
         Some((seed, found, all))
     });
-    let (seed, violation, all) = found.expect("a judge finds the defect");
+    let (seed, violation, all) = found.expect("a checker finds the defect");
     println!("{control:?}: seed {seed}, by {all:?}: {violation}");
 }
 
@@ -139,12 +142,12 @@ fn a_lost_write_to_one_owner_is_detected() {
     detects(&[Fault::PowerOffAll, Fault::CutOff], Control::DisksDoNotSync, &["kept by one"]);
 }
 
-/// The two clusters never merge, so the run fails. The judges must report the lost writes as well.
+/// The two clusters never merge, so the run fails. The checkers must report the lost writes as well.
 #[test]
 fn a_failed_run_is_judged_as_well() {
     let report = run(&Plan { seed: 1, control: Some(Control::WrongRecovery), ..Plan::default() });
-    let judges: BTreeSet<&str> = report.violations.iter().map(|violation| violation.judge).collect();
-    assert!(judges.contains("run") && judges.contains("order") && judges.contains("durable"), "{judges:?}");
+    let checkers: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
+    assert!(checkers.contains("run") && checkers.contains("order") && checkers.contains("durable"), "{checkers:?}");
     assert!(!report.record.copies.is_empty(), "no node could be read");
 }
 

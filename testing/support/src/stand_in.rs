@@ -110,7 +110,8 @@ impl StandIn {
     pub async fn start(behaviour: impl Fn(&Request) -> Action + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (seen, behaviour) = (Arc::new(Mutex::new(Vec::new())), Arc::new(behaviour));
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let behaviour = Arc::new(behaviour);
         let log = seen.clone();
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
@@ -178,7 +179,8 @@ async fn read(stream: &mut TcpStream) -> Option<Request> {
     let text = String::from_utf8(bytes[..head].to_vec()).ok()?;
     let mut lines = text.lines();
     let mut first = lines.next()?.split(' ');
-    let (method, target) = (first.next()?.to_owned(), first.next()?.to_owned());
+    let method = first.next()?.to_owned();
+    let target = first.next()?.to_owned();
     let headers: Vec<(String, String)> = lines
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_lowercase(), value.to_owned()))

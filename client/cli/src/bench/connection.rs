@@ -11,12 +11,10 @@ use muster_client::http::Credentials;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::socket::{
-    Socket, {self},
-};
+use crate::socket::{self, Socket};
 
 /// 64 KiB: the head of an answer is a few hundred bytes.
-const LONGEST_HEAD: usize = 64 << 10;
+const MAX_HEAD: usize = 64 << 10;
 /// The same as in the client library.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// 10 s: longer than a node waits for a leader.
@@ -58,7 +56,7 @@ impl Connection {
             if let Some(head) = Head::parse(&self.buffer)? {
                 break head;
             }
-            if self.buffer.len() > LONGEST_HEAD {
+            if self.buffer.len() > MAX_HEAD {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the answer has no end of its head"));
             }
         };

@@ -204,9 +204,12 @@ pub(super) async fn fill(plan: &Arc<Plan>, progress: impl Fn(u64)) -> Result<(),
     let done = Arc::new(AtomicU64::new(0));
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..FILLERS.min(plan.keys) {
-        let (plan, done) = (plan.clone(), done.clone());
+        let plan = plan.clone();
+        let done = done.clone();
         workers.spawn(async move {
-            let (mut line, mut request, mut failures) = (Line::new(true, worker), Vec::new(), 0);
+            let mut line = Line::new(true, worker);
+            let mut request = Vec::new();
+            let mut failures = 0;
             for key in (worker..plan.keys).step_by(FILLERS) {
                 let _ticket = plan.write(key, &mut request);
                 while let Err(kind) = line.exchange(&plan, &request).await {

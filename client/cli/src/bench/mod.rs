@@ -26,7 +26,7 @@ use crate::output::Format;
 use crate::survey::survey;
 
 /// 16 MiB: the largest value that a node can be set to accept.
-const LARGEST: u64 = 16 << 20;
+const MAX_VALUE_SIZE: u64 = 16 << 20;
 
 /// Put load on the cluster and measure throughput and latency
 ///
@@ -94,7 +94,7 @@ pub(crate) enum Consistency {
 
 impl Bench {
     pub(crate) async fn run(self, client: &Client, credentials: &Credentials, format: Format) -> Result<(), Failure> {
-        if self.value_size.0 > LARGEST {
+        if self.value_size.0 > MAX_VALUE_SIZE {
             return Err(Failure::new(
                 Status::Usage,
                 format!("invalid --value-size {}: the maximum is 16MiB", self.value_size),
@@ -124,7 +124,8 @@ impl Bench {
     }
 
     async fn measure(&self, plan: &Plan, report: &mut Report, format: Format) -> Result<(), Failure> {
-        let (plan, load) = (Arc::new(plan.clone()), Arc::new(Load::default()));
+        let plan = Arc::new(plan.clone());
+        let load = Arc::new(Load::default());
         let started = Instant::now();
         let workers: Vec<_> =
             (0..self.connections.get()).map(|n| tokio::spawn(load::work(plan.clone(), load.clone(), n))).collect();
@@ -180,7 +181,8 @@ async fn progress(load: &Load, duration: Duration, started: Instant, format: For
     let mut before = (0, started);
     while started.elapsed() < duration {
         tokio::time::sleep((duration.saturating_sub(started.elapsed())).min(Duration::from_millis(500))).await;
-        let (done, now) = (load.done.load(Ordering::Relaxed), Instant::now());
+        let done = load.done.load(Ordering::Relaxed);
+        let now = Instant::now();
         let rate = (done - before.0) as f64 / now.duration_since(before.1).as_secs_f64().max(1e-9);
         before = (done, now);
         bar.set_position(started.elapsed().as_millis() as u64);

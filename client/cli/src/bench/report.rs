@@ -8,9 +8,7 @@ use serde_json::{Value, json};
 
 use super::load::{Measured, histogram};
 use crate::failure::Failure;
-use crate::output::{
-    Cell, Format, Tone, {self},
-};
+use crate::output::{self, Cell, Format, Tone};
 
 /// The sums over all connections.
 #[derive(Default)]
@@ -69,8 +67,9 @@ impl Report {
             Format::Json => output::json(&self.json())?,
             Format::Plain => {
                 for row in &self.rows {
-                    let (name, done, rate) =
-                        (row.name.to_owned(), row.latencies.len().to_string(), format!("{:.0}", row.rate()));
+                    let name = row.name.to_owned();
+                    let done = row.latencies.len().to_string();
+                    let rate = format!("{:.0}", row.rate());
                     let [p50, p90, p99, p999, max] = row.percentiles().map(|micros| micros.to_string());
                     output::plain([name, done, rate, p50, p90, p99, p999, max])?;
                 }

@@ -11,9 +11,7 @@ use super::Evidence;
 use crate::node::{called, short, state_text};
 use crate::output;
 use crate::ring::kept_deletes;
-use crate::survey::{
-    up_elsewhere, {self},
-};
+use crate::survey::{self, up_elsewhere};
 
 /// 100 ms: twice the default heartbeat. Every write waits for a log sync.
 const SLOW_SYNC_MS: f64 = 100.0;
@@ -288,7 +286,8 @@ impl Report {
 
     fn disks(&mut self, evidence: &Evidence) {
         for status in statuses(evidence) {
-            let (name, disk) = (&status.name, &status.disk);
+            let name = &status.name;
+            let disk = &status.disk;
             if let Some(ms) = disk.stalled_ms {
                 let what = format!("the disk of {name} has not responded for {} s", ms / 1_000);
                 let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk and the machine.";
@@ -306,7 +305,8 @@ impl Report {
                 self.add(Level::Warning, what, "Free some space before the node has to refuse writes.");
             }
             if disk.sync_ms_p99 > SLOW_SYNC_MS {
-                let (p50, p99) = (disk.sync_ms_p50, disk.sync_ms_p99);
+                let p50 = disk.sync_ms_p50;
+                let p99 = disk.sync_ms_p99;
                 let what = format!("the disk of {name} is slow: log syncs take {p50:.0} ms, the slowest {p99:.0} ms");
                 let advice =
                     "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
@@ -335,7 +335,8 @@ impl Report {
             if both && from > to {
                 continue;
             }
-            let (from, to) = (self.name(*from), self.name(*to));
+            let from = self.name(*from);
+            let to = self.name(*to);
             let what = match both {
                 true => format!("{from} and {to} cannot reach each other over their peer ports: {why}"),
                 false => format!("{from} cannot reach the peer port of {to}, though {to} reaches {from}: {why}"),
@@ -411,7 +412,8 @@ impl Report {
         if best.leader.is_none() {
             return; // Nothing works now, and `leadership` says why.
         }
-        let (voters, up) = (best.voters.len(), best.voters.iter().filter(|voter| self.is_up(voter.id)).count());
+        let voters = best.voters.len();
+        let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
         let spare = up.saturating_sub(voters / 2 + 1).min(best.failures_tolerated as usize);
         match (voters, spare) {
             (0, _) => {}

@@ -1,6 +1,6 @@
 //! `muster doctor`: asks every node and registry, reports what is wrong, and says what to do.
 //!
-//! This file collects the answers; [`findings`] judges them without a network.
+//! This file collects the answers; [`findings`] checks them without a network.
 
 mod findings;
 
@@ -11,13 +11,9 @@ use muster_client::Client;
 use muster_client::http::Registry;
 
 use crate::failure::{Failure, Status as Exit};
-use crate::output::{
-    Format, Tone, {self},
-};
+use crate::output::{self, Format, Tone};
 use crate::registry;
-use crate::survey::{
-    NodeView, survey, {self},
-};
+use crate::survey::{self, NodeView, survey};
 
 /// Find out what is wrong with the cluster and what to do about it
 ///

@@ -20,7 +20,7 @@ use super::store::{MAX_CALLS, MAX_OPERATIONS, Store};
 use crate::failure::{Failure, Status};
 
 /// How often the import looks for leases that are due.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Muster's shortest lease, in seconds. etcd's is shorter only with a lowered election timeout.
 const MIN_TTL: i64 = 2;
 /// A lease that has ended in etcd gets a minute, in seconds. The events that delete its keys follow.
@@ -85,7 +85,7 @@ impl Leases {
     /// Renews each lease after a third of its TTL, until that fails.
     pub(super) async fn renew(mut self) -> Failure {
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             let mut granted = self.granted.lock().await;
             let now = Instant::now();
             let mut due = Vec::new();
@@ -161,7 +161,8 @@ impl Leases {
 async fn keep_alive(due: &[i64], muster: &mut Store) -> Result<(), Failure> {
     for ids in due.chunks(TOGETHER) {
         let renew = async |client: &Client| {
-            let (mut stream, mut ended) = (client.open(Method::LeaseKeepAlive).await?, None);
+            let mut stream = client.open(Method::LeaseKeepAlive).await?;
+            let mut ended = None;
             for id in ids {
                 stream.send(&Lease { id: *id }).await;
             }

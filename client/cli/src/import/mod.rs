@@ -11,9 +11,7 @@ mod store;
 mod writes;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,9 +30,7 @@ use tokio::time::{Instant, timeout};
 use writes::{Change, Writes};
 
 use crate::child::Signals;
-use crate::connect::{
-    Connect, {self},
-};
+use crate::connect::{self, Connect};
 use crate::failure::{Failure, Status};
 use crate::output;
 
@@ -113,7 +109,8 @@ impl Import {
         client.members().await?;
         let mut muster = Store::muster(client.endpoints(), connect.credentials()?);
 
-        let (source, target) = (glance(&mut etcd).await?, glance(&mut muster).await?);
+        let source = glance(&mut etcd).await?;
+        let target = glance(&mut muster).await?;
         if source.header.as_ref().map(|header| header.cluster_id)
             == target.header.as_ref().map(|header| header.cluster_id)
         {
@@ -166,7 +163,9 @@ impl Copier {
 
     /// Applies events until a signal, and then up to the revision that etcd has at that moment. Returns the last revision.
     async fn follow(&mut self, mut applied: i64) -> Result<i64, Failure> {
-        let (mut signals, mut end, mut watch) = (Signals::catch()?, None, None::<Stream>);
+        let mut signals = Signals::catch()?;
+        let mut end = None;
+        let mut watch = None::<Stream>;
         say("following etcd; to switch over, stop its clients and then press ctrl-C");
         let mut leases_checked = Instant::now();
         while end.is_none_or(|end| applied < end) {

@@ -83,7 +83,8 @@ impl Store {
         &mut self,
         call: impl AsyncFn(&Client) -> Result<T, muster_etcd_wire::Status>,
     ) -> Result<T, Failure> {
-        let (until, mut untried) = (Instant::now() + PATIENCE, self.urls.len());
+        let until = Instant::now() + PATIENCE;
+        let mut untried = self.urls.len();
         loop {
             let attempt = async { call(&self.connect().await?).await };
             let error = match timeout(ATTEMPT, attempt).await.unwrap_or(Err(muster_etcd_wire::Status::TIMEOUT)) {
@@ -116,7 +117,8 @@ impl Store {
         if let Some(client) = &self.connection {
             return Ok(client.clone());
         }
-        let (url, unavailable) = (&self.urls[0], |why: String| muster_etcd_wire::Status::new(Code::Unavailable, why));
+        let url = &self.urls[0];
+        let unavailable = |why: String| muster_etcd_wire::Status::new(Code::Unavailable, why);
         let socket = timeout(CONNECT, socket::open(url, &self.credentials, "h2")).await;
         let socket = socket
             .map_err(|_| unavailable("no connection in time".to_owned()))?

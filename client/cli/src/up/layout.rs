@@ -55,7 +55,8 @@ impl Layout {
         registry_port: u16,
         cluster: &str,
     ) -> Result<Self, Failure> {
-        let (registry_program, node_program) = (program("muster-registry")?, program("muster-node")?);
+        let registry_program = program("muster-registry")?;
+        let node_program = program("muster-node")?;
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
             Failure::new(Status::Failed, format!("{} cannot be created: {error}; choose another --dir", dir.display()))
         })?;
@@ -96,7 +97,8 @@ impl Layout {
                 ("--bootstrap-expect", nodes.to_string()),
             ];
             let args = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-            let (program, log) = (node_program.clone(), dir.join(format!("{name}.log")));
+            let program = node_program.clone();
+            let log = dir.join(format!("{name}.log"));
             places.push(Place { name, program, args, http, peer: Some(peer), log });
         }
         Ok(Self { cluster: cluster.to_owned(), dir, registry, nodes: places })
@@ -110,7 +112,7 @@ impl Layout {
 
 /// The number of nodes of an earlier run. The folder of a node that left the cluster may have been deleted.
 pub(super) fn nodes_in(dir: &Path) -> u8 {
-    (1..=super::MOST_NODES).rfind(|number| dir.join(format!("n{number}")).is_dir()).unwrap_or(0)
+    (1..=super::MAX_NODES).rfind(|number| dir.join(format!("n{number}")).is_dir()).unwrap_or(0)
 }
 
 /// Finds a program in this one's folder or on the `PATH`.

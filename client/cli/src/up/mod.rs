@@ -4,9 +4,7 @@ mod layout;
 mod process;
 mod ready;
 
-use std::io::{
-    IsTerminal, Write, {self},
-};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,14 +17,12 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::{Failure, Status};
-use crate::output::{
-    Format, {self},
-};
+use crate::output::{self, Format};
 
 /// The smallest cluster that tolerates a failure.
 const NODES: u8 = 3;
 /// More nodes are of no use on one machine.
-const MOST_NODES: u8 = 15;
+const MAX_NODES: u8 = 15;
 /// 10 s for a node to stop. It first answers the requests in flight and syncs its disk.
 const STOP: Duration = Duration::from_secs(10);
 
@@ -45,7 +41,7 @@ Node n1 has the client port 8050 and the peer port 8051, n2 has 8052 and 8053, a
 A node that dies is reported but not restarted. Kill one, and watch how the others react.")]
 pub(crate) struct Up {
     /// Number of nodes [default: as many as DIR holds, or 3]
-    #[arg(long, value_name = "N", env = "MUSTER_NODES", value_parser = clap::value_parser!(u8).range(1..=MOST_NODES as i64))]
+    #[arg(long, value_name = "N", env = "MUSTER_NODES", value_parser = clap::value_parser!(u8).range(1..=MAX_NODES as i64))]
     nodes: Option<u8>,
 
     /// The folder for data and logs

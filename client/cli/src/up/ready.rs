@@ -7,13 +7,11 @@ use muster_client::Client;
 use muster_client::http::Registry;
 
 use super::layout::Layout;
-use super::process::{
-    Child, {self},
-};
+use super::process::{self, Child};
 use crate::failure::{Failure, Status};
 
 /// 50 ms between checks.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// 10 s between messages if there is no progress bar.
 const WORD: Duration = Duration::from_secs(10);
 /// How much of its log is shown if a process ends too early.
@@ -33,7 +31,8 @@ pub(super) async fn wait(
     let left = tokio::select! {
         left = everyone(layout, show) => left?,
         Some(ended) = process::any_ended(children) => {
-            let (name, log) = (&ended.place.name, &ended.place.log);
+            let name = &ended.place.name;
+            let log = &ended.place.log;
             let what = format!("{name} ended before it was ready ({}); the others were stopped", ended.how);
             return Err(Failure::new(Status::Failed, format!("{what}. The end of {}:\n{}", log.display(), tail(log))));
         }
@@ -55,7 +54,8 @@ async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
     bar.enable_steady_tick(Duration::from_millis(100));
     let mut said = Instant::now();
     loop {
-        let (mut waiting, mut left) = (Vec::new(), Vec::new());
+        let mut waiting = Vec::new();
+        let mut left = Vec::new();
         if !registry.readiness().await.is_ok_and(|health| health.ok) {
             waiting.push("the registry".to_owned());
         }
@@ -82,7 +82,7 @@ async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
             said = Instant::now();
             super::say(&format!("still waiting for {}", waiting.join("; ")));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -16,7 +16,8 @@ static ENDS: LazyLock<[Arc<StatelessTransportState>; 2]> = LazyLock::new(|| {
     let agree = || -> Result<_, HandshakeError> {
         let mut dialler = builder(&KEY, &[])?.build_initiator().map_err(bad_seal)?;
         let mut acceptor = builder(&KEY, &[])?.build_responder().map_err(bad_seal)?;
-        let (mut message, mut payload) = ([0; 128], [0; 128]);
+        let mut message = [0; 128];
+        let mut payload = [0; 128];
         let n = dialler.write_message(&[], &mut message).map_err(bad_seal)?;
         acceptor.read_message(&message[..n], &mut payload).map_err(bad_seal)?;
         let n = acceptor.write_message(&[], &mut message).map_err(bad_seal)?;
@@ -66,7 +67,9 @@ impl AsyncRead for Pieces<'_> {
 /// Reads to the end or to an error. Returns the decrypted bytes and the result.
 fn read(opener: &mut Opener, left: &[u8], piece: usize) -> (Vec<u8>, io::Result<()>) {
     let mut bytes = Pieces { left, piece, is_ready: false };
-    let (mut context, mut out, mut room) = (Context::from_waker(Waker::noop()), Vec::new(), vec![0; piece]);
+    let mut context = Context::from_waker(Waker::noop());
+    let mut out = Vec::new();
+    let mut room = vec![0; piece];
     loop {
         let mut buffer = ReadBuf::new(&mut room);
         match opener.poll_read(&mut bytes, &mut context, &mut buffer) {

@@ -34,8 +34,10 @@ async fn accept(mut there: DuplexStream, key: &Key, answer: [u8; Answer::LEN]) -
 
 async fn pair() -> ((Channel, DuplexStream), (Channel, DuplexStream)) {
     let (mut here, there) = duplex(1 << 20);
-    let (dialler, acceptor) = (key(), key());
-    let (preface, accepting) = (preface(), accept(there, &acceptor, accepting_answer()));
+    let dialler = key();
+    let acceptor = key();
+    let preface = preface();
+    let accepting = accept(there, &acceptor, accepting_answer());
     let (dialled, accepted) = tokio::join!(dial(&mut here, &dialler, &preface), accepting);
     ((dialled.unwrap().1, here), accepted.unwrap())
 }
@@ -51,7 +53,8 @@ fn records(channel: &mut Channel, all: &[&[u8]]) -> Vec<Vec<u8>> {
 
 /// Decrypts everything until the end.
 async fn read(opener: &mut Opener, bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut out) = (bytes, Vec::new());
+    let mut bytes = bytes;
+    let mut out = Vec::new();
     loop {
         let mut chunk = [0; 7];
         let n = std::future::poll_fn(|context| {
@@ -75,7 +78,9 @@ async fn a_handshake_needs_the_same_key_on_both_sides() {
     assert_eq!(read(&mut here.opener, &sent).await.unwrap(), b"back");
 
     let (mut here, there) = duplex(1024);
-    let (other, preface, mine) = (Key::new([2; 32]), preface(), key());
+    let other = Key::new([2; 32]);
+    let preface = preface();
+    let mine = key();
     let (dialled, accepted) = tokio::join!(dial(&mut here, &other, &preface), accept(there, &mine, accepting_answer()));
     assert_eq!(dialled.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     assert_eq!(accepted.unwrap_err().to_string(), HandshakeError::UnknownKey.to_string());
@@ -85,7 +90,8 @@ async fn a_handshake_needs_the_same_key_on_both_sides() {
 async fn a_refusal_is_encrypted_and_needs_no_proof() {
     let (mut here, there) = duplex(1024);
     let refusal = Answer::refuse(Refusal::Busy, Uuid::from_u128(2)).encode();
-    let (key, preface) = (key(), preface());
+    let key = key();
+    let preface = preface();
     let (dialled, accepted) = tokio::join!(dial(&mut here, &key, &preface), accept(there, &key, refusal));
     assert_eq!(Answer::decode(&dialled.unwrap().0).unwrap().verdict, Err(Refusal::Busy));
     assert!(accepted.is_ok());
@@ -94,7 +100,8 @@ async fn a_refusal_is_encrypted_and_needs_no_proof() {
 #[tokio::test]
 async fn a_replayed_handshake_fails() {
     let (mut here, mut there) = duplex(1 << 16);
-    let (key, preface) = (key(), preface());
+    let key = key();
+    let preface = preface();
     let mut first = [0; FIRST];
     {
         let dialling = dial(&mut here, &key, &preface);

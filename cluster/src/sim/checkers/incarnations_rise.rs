@@ -43,7 +43,8 @@ impl Checker for IncarnationsRise {
             } => {
                 let before = self.seen.insert((*host, member.id), member.incarnation);
                 if before.is_some_and(|before| member.incarnation < before) {
-                    let (id, now) = (member.id, member.incarnation);
+                    let id = member.id;
+                    let now = member.incarnation;
                     return Err(format!("host {host} saw {id} go back from {before:?} to {now}"));
                 }
             }

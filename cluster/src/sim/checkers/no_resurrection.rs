@@ -22,7 +22,8 @@ pub struct NoResurrection {
 
 impl NoResurrection {
     fn check_alive(&self, host: usize, member: &Member) -> Result<(), String> {
-        let (id, stamp) = (member.id, member.incarnation);
+        let id = member.id;
+        let stamp = member.incarnation;
         if self.ended.get(&(host, id)).is_some_and(|ended| stamp <= *ended) {
             return Err(format!("host {host} saw {id} return at {stamp}"));
         }

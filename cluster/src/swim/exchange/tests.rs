@@ -67,7 +67,8 @@ struct Seen {
 /// Passes in an input, and returns the frames that the member sends.
 fn step(swim: &mut Swim, at: Now, input: Input, seen: &mut Seen) -> Vec<(StreamId, Bytes)> {
     swim.handle(at, input).expect("never refused");
-    let (mut frames, mut joined) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut joined = 0;
     while let Some(output) = swim.poll() {
         match output {
             Output::OpenStream { stream, frame, .. } | Output::SendFrame { stream, frame, .. } => {
@@ -86,7 +87,8 @@ fn step(swim: &mut Swim, at: Now, input: Input, seen: &mut Seen) -> Vec<(StreamI
 
 /// Delivers all frames between two members until there are no more.
 fn converse(a: &mut Swim, b: &mut Swim) -> Seen {
-    let (mut seen, mut ms) = (Seen::default(), 2);
+    let mut seen = Seen::default();
+    let mut ms = 2;
     // Whether a frame is for `a`, the sender's stream, and the frame.
     let mut waiting: VecDeque<(bool, StreamId, Bytes)> = VecDeque::new();
     loop {
@@ -118,11 +120,12 @@ fn converse(a: &mut Swim, b: &mut Swim) -> Seen {
 
 #[test]
 fn a_new_member_receives_bounded_pages() {
-    let (mut a, mut b) = (newcomer(20_000, 1), member(1, 1, 8_000));
+    let mut a = newcomer(20_000, 1);
+    let mut b = member(1, 1, 8_000);
     let seen = converse(&mut a, &mut b);
     assert_eq!((a.live(), b.live()), (8_001, 8_001));
     assert_eq!(a.state(), b.state());
-    assert!(seen.longest <= PAGE + LONGEST_ROW, "a frame of {} bytes", seen.longest);
+    assert!(seen.longest <= PAGE + MAX_ROW, "a frame of {} bytes", seen.longest);
     assert!((1..=128).contains(&seen.max_joined), "{} at once", seen.max_joined);
     assert!(seen.frames < 40, "{} frames", seen.frames);
     assert!(seen.synced.contains(&identity(1).id));
@@ -131,18 +134,20 @@ fn a_new_member_receives_bounded_pages() {
 #[test]
 fn both_sides_send_their_full_state() {
     for (theirs, ours) in [(6_000, 3_000), (3_000, 6_000)] {
-        let (mut a, mut b) = (member(1, 1, ours), member(50_000, 50_000, 50_000 + theirs));
+        let mut a = member(1, 1, ours);
+        let mut b = member(50_000, 50_000, 50_000 + theirs);
         a.exchange_full_state(now(1), identity(50_000).address, None);
         let seen = converse(&mut a, &mut b);
         assert_eq!(a.state(), b.state());
         assert_eq!(a.live() as u64, ours + theirs + 1);
-        assert!(seen.longest <= PAGE + LONGEST_ROW, "a frame of {} bytes", seen.longest);
+        assert!(seen.longest <= PAGE + MAX_ROW, "a frame of {} bytes", seen.longest);
     }
 }
 
 #[test]
 fn version_1_answers_with_one_frame() {
-    let (mut a, mut b) = (newcomer(20_000, 1), member(1, 1, 3_000));
+    let mut a = newcomer(20_000, 1);
+    let mut b = member(1, 1, 3_000);
     let first = std::iter::from_fn(|| a.poll()).find_map(|output| match output {
         Output::OpenStream { stream, frame, .. } => Some((stream, frame)),
         _ => None,
@@ -187,7 +192,8 @@ fn version_1_is_sent_one_frame() {
 
 #[test]
 fn differences_do_not_sync_a_new_member() {
-    let (mut a, mut b) = (newcomer(20_000, 1), member(1, 1, 3_000));
+    let mut a = newcomer(20_000, 1);
+    let mut b = member(1, 1, 3_000);
     a.exchanges.running.clear();
     std::iter::from_fn(|| a.poll()).for_each(drop);
     b.exchange_differences(now(2), identity(20_000).id, identity(20_000).address);

@@ -25,7 +25,7 @@ pub(in crate::swim) const MAX_ACCUSERS: usize = 8;
 pub(in crate::swim) const ACCUSATION_LEN: usize = MESSAGE_HEAD + 16 + 8 + 16 * MAX_ACCUSERS;
 
 /// The length of the shortest statement, a removal.
-pub(in crate::swim) const SHORTEST_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
+pub(in crate::swim) const MIN_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
 
 /// The length of a digest.
 pub(in crate::swim) const DIGEST_LEN: usize = MESSAGE_HEAD + 8;
@@ -354,7 +354,8 @@ fn read_alive(body: &mut Reader<'_>) -> Result<Statement, WireError> {
 
 /// Version 1 sends the first accuser only.
 fn read_suspect(body: &mut Reader<'_>) -> Result<Statement, WireError> {
-    let (id, stamp) = (body.id()?, body.stamp()?);
+    let id = body.id()?;
+    let stamp = body.stamp()?;
     let mut by = vec![body.id()?];
     while by.len() < MAX_ACCUSERS && !body.is_empty() {
         by.push(body.id()?);

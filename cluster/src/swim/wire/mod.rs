@@ -17,8 +17,7 @@ pub(super) use envelope::{
     head_in,
 };
 pub(super) use message::{
-    ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, DIGEST_SINCE, Message, NACK_SINCE, PROBE_LEN, SHORTEST_STATEMENT,
-    Statement,
+    ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, DIGEST_SINCE, MIN_STATEMENT, Message, NACK_SINCE, PROBE_LEN, Statement,
 };
 pub use preface::{Answer, Preface, PrefaceError, Refusal, StreamKind};
 

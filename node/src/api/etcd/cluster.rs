@@ -5,9 +5,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use muster_api::cluster::{
-    MemberState, Role, {self},
-};
+use muster_api::cluster::{self, MemberState, Role};
 use muster_etcd_wire::messages::{
     Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
     HashRequest, HashResponse, HealthRequest, HealthResponse, Member, MemberListRequest, MemberRequest,
@@ -31,7 +29,7 @@ pub(super) const MEMBERS_JOIN: Status = Status {
 /// A hash reads all keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a watch of the health looks at it.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `MemberList`: the voters and the learners.
 pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
@@ -53,7 +51,8 @@ pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<M
 
 /// `MemberRemove`.
 pub(super) async fn remove(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
-    let (member, admin) = (replica(call, request.id).ok_or(Status::NO_MEMBER)?, &call.app.admin);
+    let member = replica(call, request.id).ok_or(Status::NO_MEMBER)?;
+    let admin = &call.app.admin;
     let removed = admin.remove(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
     call.caller.audit(format!("remove the member {}", member.id), removed).await?;
     let mut response = members(call, MemberListRequest::default()).await?;
@@ -190,7 +189,7 @@ pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<
             if reported != Some(status) {
                 return Some((Ok(HealthResponse { status }), (call, request, Some(status))));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     })))
 }

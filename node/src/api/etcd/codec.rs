@@ -1,9 +1,7 @@
 //! The two encodings of messages.
 
 use bytes::Bytes;
-use muster_etcd_wire::json::{
-    Json, {self},
-};
+use muster_etcd_wire::json::{self, Json};
 use muster_etcd_wire::messages::{Event, KeyValue, RangeResponse, WatchResponse};
 use muster_etcd_wire::{Code, Message, Status, grpc};
 

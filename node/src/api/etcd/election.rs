@@ -13,7 +13,7 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Code, Status};
 use tokio::time::timeout;
 
-use super::{Call, LONGEST_WAIT, Reply, kv, lease, range};
+use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::model::{Freshness, Keys};
 use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
 
@@ -67,13 +67,15 @@ pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<Leader
 
 /// `Observe`: each leader, and each value that it proclaims.
 pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
-    let (call, name) = (Call { timeout: LONGEST_WAIT, ..call.clone() }, LockName::of_etcd(&request.name));
+    let call = Call { timeout: MAX_WAIT, ..call.clone() };
+    let name = LockName::of_etcd(&request.name);
     let present = first(&call, &name, 0).await?;
     let from = present.header.as_ref().map(|header| header.revision as u64 + 1);
     let watcher =
         call.app.keyspace.watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout).await?;
     // Each change of the queue may change the leader, so the node reads the leader at each of these revisions.
-    let (revisions, reported) = (std::collections::BTreeSet::from_iter(from.map(|from| from - 1)), None::<KeyValue>);
+    let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
+    let reported = None::<KeyValue>;
     let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
         let (call, name, mut watcher, mut revisions, reported) = state;
         loop {
@@ -93,7 +95,9 @@ pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply
 
 /// The oldest key of a lock at a revision; 0: now.
 async fn first(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
-    let (key, range_end, serializable) = (name.prefix.clone(), prefix_end(&name.prefix), revision > 0);
+    let key = name.prefix.clone();
+    let range_end = prefix_end(&name.prefix);
+    let serializable = revision > 0;
     let oldest = RangeRequest {
         key,
         range_end,
@@ -124,10 +128,12 @@ async fn as_leader(
 }
 
 async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Holder, Status> {
-    let (name, given) = (LockName::of_etcd(&request.name), lease::id(request.lease));
+    let name = LockName::of_etcd(&request.name);
+    let given = lease::id(request.lease);
     // The key of a client must not be too long.
     range::keys(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
-    let (gate, keyspace) = (&call.app.gate, &call.app.keyspace);
+    let gate = &call.app.gate;
+    let keyspace = &call.app.keyspace;
     let allow = || gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
     allow()?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
@@ -139,7 +145,7 @@ async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -
         lease,
         value,
         wait: None,
-        timeout: LONGEST_WAIT,
+        timeout: MAX_WAIT,
     };
     let locked = gate.while_allowed(allow, keyspace.lock(&request));
     // A client that hangs or is cut off does not cancel its call at the deadline.

@@ -12,9 +12,7 @@ use muster_listener::{Outgoing, Share};
 
 use super::range::key_value;
 use super::{Call, Codec};
-use crate::model::{
-    ReadError, {self},
-};
+use crate::model::{self, ReadError};
 use crate::service::watch::Watcher;
 use crate::storage::state::Hold;
 

@@ -1,18 +1,14 @@
 //! The fuzz targets for requests of etcd's API, and for passwords and tokens; see `crate::fuzz`.
 
 use bytes::Bytes;
-use muster_etcd_wire::grpc::{
-    Deframer, {self},
-};
+use muster_etcd_wire::grpc::{self, Deframer};
 use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RoleGrantPermissionRequest, TxnRequest, WatchRequest,
 };
 
 use super::{Codec, kv, permission};
-use crate::api::login::{
-    Logins, {self},
-};
+use crate::api::login::{self, Logins};
 use crate::api::state::WriteLimits;
 use crate::model::users::{Secrets, UserChange, Users};
 
@@ -45,7 +41,8 @@ fn message_of(codec: Codec, bytes: Bytes) {
 }
 
 pub(crate) fn request_samples() -> Vec<Vec<u8>> {
-    let (key, range_end) = (Bytes::from("a"), Bytes::from("c"));
+    let key = Bytes::from("a");
+    let range_end = Bytes::from("c");
     let range =
         RangeRequest { key: key.clone(), range_end: range_end.clone(), limit: 2, sort_target: 3, ..Default::default() };
     let put = PutRequest { key: key.clone(), value: "1".into(), lease: 7, prev_kv: true, ..Default::default() };

@@ -12,9 +12,7 @@ use h2::{RecvStream, SendStream};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use muster_etcd_wire::grpc::{
-    Inbox, {self},
-};
+use muster_etcd_wire::grpc::{self, Inbox};
 use muster_etcd_wire::{Code, Method, Status};
 use muster_listener::{Grpc, Peer, Remote, unless_reset};
 use tokio::time::{sleep, timeout};
@@ -56,7 +54,8 @@ async fn serve(
             return Ok(respond.send_response(response, true).map(drop)?);
         }
     };
-    let (mut stream, mut trailers) = (respond.send_response(response, false)?, HeaderMap::new());
+    let mut stream = respond.send_response(response, false)?;
+    let mut trailers = HeaderMap::new();
     let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(STALL).await } };
     grpc::write_status(&send(&mut stream, reply, stalled).await?, &mut trailers);
     Ok(stream.send_trailers(trailers)?)

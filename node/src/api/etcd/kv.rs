@@ -12,12 +12,12 @@ use muster_etcd_wire::messages::{
 };
 use tokio::time::Instant;
 
-use super::range::{MOST_AT_ONCE, Query, keys};
+use super::range::{MAX_AT_ONCE, Query, keys};
 use super::{Call, lease};
 use crate::api::state::WriteLimits;
 use crate::model::{
-    AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, Ran, ReadError, Rejection, Step,
-    Txn, WriteError,
+    AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
+    TxnOutcome, WriteError,
 };
 use crate::storage::state::Reader;
 
@@ -97,9 +97,10 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let linearizable = !request.success.iter().chain(&request.failure).all(is_serializable)
         || request.success.len() + request.failure.len() == 0;
     let (txn, reads) = checked(request, call.app.etcd_limits)?;
-    let (txn, keyspace) = (Arc::new(txn), &call.app.keyspace);
+    let txn = Arc::new(txn);
+    let keyspace = &call.app.keyspace;
     if linearizable || !txn.only_reads() {
-        keyspace.get_in_touch(call.timeout).await?;
+        keyspace.await_leader_contact(call.timeout).await?;
     }
     let operation = Operation::Txn(txn.clone());
     call.app.gate.allow_operation(&call.caller, &operation, call.timeout).await?;
@@ -240,11 +241,14 @@ impl Reads {
     }
 
     /// The response without its header. Without a reader, it fails if it needs one.
-    fn respond(&self, txn: &Txn, ran: &Ran, reader: Option<&Reader>) -> Result<TxnResponse, ReadError> {
-        let (steps, mut at, mut room) = (txn.steps(&ran.path), 0, MOST_AT_ONCE);
+    fn respond(&self, txn: &Txn, ran: &TxnOutcome, reader: Option<&Reader>) -> Result<TxnResponse, ReadError> {
+        let steps = txn.steps(&ran.path);
+        let mut at = 0;
+        let mut room = MAX_AT_ONCE;
         let before = ran.revision - u64::from(ran.changes(&steps));
         self.walk(&mut ran.path.iter(), &mut |query| {
-            let (step, existed) = (steps[at], ran.existed[at]);
+            let step = steps[at];
+            let existed = ran.existed[at];
             let mut read = |query: &Query| {
                 query.whole(&reader.ok_or(ReadError::Overloaded)?.before_step(ran, &steps, at)?, &mut room)
             };

@@ -12,12 +12,12 @@ use muster_etcd_wire::messages::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Call, LONGEST_WAIT, Messages, Reply, kv};
+use super::{Call, MAX_WAIT, Messages, Reply, kv};
 use crate::model::{LeaseId, Operation, ReadError, Rejection};
 
 /// The limits of etcd, in seconds.
-const SHORTEST_TTL: i64 = 2;
-const LONGEST_TTL: i64 = 9_000_000_000;
+const MIN_TTL: i64 = 2;
+const MAX_TTL: i64 = 9_000_000_000;
 /// A client sends the renewals of all its leases over one stream. 128 of them are under way at a time.
 const RENEWALS: usize = 128;
 
@@ -28,7 +28,7 @@ pub(super) fn id(number: i64) -> Option<LeaseId> {
 
 /// `LeaseGrant`.
 pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
-    let ttl = Some(request.ttl.max(SHORTEST_TTL)).filter(|ttl| *ttl <= LONGEST_TTL).ok_or(Status::TTL_TOO_LARGE)?;
+    let ttl = Some(request.ttl.max(MIN_TTL)).filter(|ttl| *ttl <= MAX_TTL).ok_or(Status::TTL_TOO_LARGE)?;
     let granted = call
         .app
         .keyspace
@@ -53,8 +53,8 @@ pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
             let (request, header): (Lease, _) = (call.codec.decode(request?)?, call.now());
             let _share = call.app.admission.request(false)?;
             let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
-            call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], LONGEST_WAIT).await?;
-            let ttl = unless_ended(call.app.keyspace.renew(id, LONGEST_WAIT).await)?;
+            call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
+            let ttl = unless_ended(call.app.keyspace.renew(id, MAX_WAIT).await)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, seconds) })
         });
         AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))

@@ -47,7 +47,7 @@ use crate::model::Freshness;
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
 pub(super) const VERSION: &str = "3.6.0";
 /// 7 s, as in etcd. After that, a client with a later deadline has time left to ask another node.
-const LONGEST_WAIT: Duration = Duration::from_secs(7);
+const MAX_WAIT: Duration = Duration::from_secs(7);
 /// A call that requires a leader ends after one second without one: longer than an election.
 const LEADERLESS: Duration = Duration::from_secs(1);
 /// 64 KiB for each request in a stream, which hold two of the longest keys.
@@ -154,7 +154,8 @@ pub(super) async fn answer<R>(
     head: Head<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
-    let (method, came) = (head.method, Instant::now());
+    let method = head.method;
+    let came = Instant::now();
     let reply = admit(app, head, read).await;
     let ((codes, times), took) = (&app.etcd.calls[method as usize], came.elapsed());
     codes[reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok) as usize].fetch_add(1, Ordering::Relaxed);
@@ -185,10 +186,10 @@ async fn admit<R>(
         let _place = app.admission.unidentified(peer)?;
         Box::pin(require_leader(app)).await?;
     }
-    let timeout = timeout.map_or(LONGEST_WAIT, |given| given.min(LONGEST_WAIT));
+    let timeout = timeout.map_or(MAX_WAIT, |given| given.min(MAX_WAIT));
     if !is_health(method) && (!works_alone(method) || app.keyspace.has_data().is_err()) {
         let _place = app.admission.unidentified(peer)?;
-        app.keyspace.get_in_touch(timeout).await?;
+        app.keyspace.await_leader_contact(timeout).await?;
     }
     if !is_health(method) && app.keyspace.history().is_none() {
         // Before that, the store is at revision 0, which clients take for an error.
@@ -218,7 +219,7 @@ async fn admit<R>(
         // Without a user, a watch can only be refused. The client logs in, and opens another stream.
         (Reply::Many(mut responses), Some(denial)) if method == Method::Watch => {
             // The requests of JSON have all arrived. It must not wait, because it counts as a request in flight.
-            let patience = if codec == Codec::Json { Duration::ZERO } else { LONGEST_WAIT };
+            let patience = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
             let refusal = Box::pin(tokio::time::timeout(patience, responses.next())).await.ok().flatten();
             Reply::One(refusal.ok_or(denial)??.concat().into())
         }
@@ -330,7 +331,8 @@ fn short(id: Uuid) -> u64 {
 impl Call {
     fn header(&self, revision: u64) -> Option<Header> {
         let view = &self.app.admin.view;
-        let (cluster_id, member_id) = (view.cluster_id().map_or(0, short), short(view.me()));
+        let cluster_id = view.cluster_id().map_or(0, short);
+        let member_id = short(view.me());
         Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
     }
 

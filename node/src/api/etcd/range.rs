@@ -28,7 +28,7 @@ use crate::storage::state::{Hold, Moment, Reader};
 /// 2 MiB: a longer response is sent in pieces of this size.
 const PIECE: usize = 2 << 20;
 /// 64 MiB: the most that a sorted range, or all results of a transaction, may take.
-pub(super) const MOST_AT_ONCE: usize = 64 << 20;
+pub(super) const MAX_AT_ONCE: usize = 64 << 20;
 /// The counts of 64 listings are remembered.
 const LISTINGS: usize = 64;
 
@@ -119,7 +119,8 @@ pub(super) async fn short(call: &Call, request: RangeRequest) -> Result<RangeRes
 /// The response with its first keys, and the revision at which they were read.
 async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64), Status> {
     call.app.gate.allow_read(&call.caller, &query.keys)?;
-    let (own, counts) = (query.clone(), call.app.etcd.counts.clone());
+    let own = query.clone();
+    let counts = call.app.etcd.counts.clone();
     let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
     let freshness = call.freshness(query.request.serializable);
     let reading = call.app.keyspace.read(query.revision(), freshness, call.timeout, read).await?;
@@ -152,7 +153,8 @@ fn pieces(
             }
             let own = query.clone();
             let read = move |reader: &Reader| {
-                let (mut kvs, mut bytes) = (Vec::new(), 0);
+                let mut kvs = Vec::new();
+                let mut bytes = 0;
                 reader.held(revision)?.scan(&own.keys, after.as_deref(), |key, found| {
                     if own.selects(&found) {
                         bytes += size(kvs.push_mut(own.shown(key_value(Bytes::copy_from_slice(key), found))));
@@ -163,7 +165,8 @@ fn pieces(
             };
             let kvs = call.app.keyspace.read(Some(revision), Freshness::default(), call.timeout, read).await?.data;
             call.app.gate.allow_read(&call.caller, &query.keys)?;
-            let (after, left) = (kvs.last().ok_or(Status::COMPACTED)?.key.clone(), left - kvs.len());
+            let after = kvs.last().ok_or(Status::COMPACTED)?.key.clone();
+            let left = left - kvs.len();
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
         },
     );
@@ -228,7 +231,9 @@ impl Query {
         }
         let counts = counts.filter(|_| self.request.limit > 0);
         let known = counts.map(|counts| counts.recall(moment, &self.keys)).transpose()?.flatten();
-        let (mut response, mut rest, mut bytes) = (RangeResponse::default(), Rest::default(), 0);
+        let mut response = RangeResponse::default();
+        let mut rest = Rest::default();
+        let mut bytes = 0;
         moment.scan(&self.keys, None, |key, found| {
             response.count += 1;
             if self.selects(&found) && !response.more {
@@ -251,7 +256,8 @@ impl Query {
     }
 
     fn sorted(&self, moment: &Moment<'_>) -> Result<RangeResponse, ReadError> {
-        let (mut response, mut bytes) = (RangeResponse::default(), 0);
+        let mut response = RangeResponse::default();
+        let mut bytes = 0;
         let keep_first = |response: &mut RangeResponse| {
             response.kvs.sort_by(|a, b| self.order(a, b));
             response.more |= response.kvs.len() > self.limit();
@@ -271,9 +277,9 @@ impl Query {
             if response.kvs.len() / 2 > self.limit() {
                 bytes = keep_first(&mut response);
             }
-            if bytes > MOST_AT_ONCE { Break(()) } else { Continue(()) }
+            if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) }
         })?;
-        if bytes > MOST_AT_ONCE {
+        if bytes > MAX_AT_ONCE {
             return Err(too_large());
         }
         keep_first(&mut response);
@@ -357,6 +363,6 @@ fn held(kv: &KeyValue) -> usize {
 fn too_large() -> ReadError {
     ReadError::TooLarge(format!(
         "a sorted range or a transaction returns at most {} MiB; set a limit",
-        MOST_AT_ONCE >> 20
+        MAX_AT_ONCE >> 20
     ))
 }

@@ -12,9 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{
-    AbortHandle, Abortable, LocalBoxStream, SelectAll, {self},
-};
+use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
 use muster_etcd_wire::Status;
 use muster_etcd_wire::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use muster_listener::{Parts, Share};
@@ -22,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::events::{Batch, LargeRevision, Source};
 use super::range::keys;
-use super::{Call, LONGEST_WAIT, Messages, Reply};
+use super::{Call, MAX_WAIT, Messages, Reply};
 use crate::model::keys::Span;
 use crate::model::{Freshness, Keys, ReadError, Rejection};
 use crate::service::watch::WatchGroup;
@@ -31,11 +29,11 @@ use crate::service::watch::WatchGroup;
 const PROGRESS: Duration = Duration::from_secs(5);
 /// The node drops a request for progress if the watches do not reach one revision within a second.
 const PATIENCE: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// 1.5 MiB, as in etcd.
 const FRAGMENT: usize = 3 << 19;
 /// 262,144 watches on a node take about 300 MB.
-const MOST_WATCHES: usize = 1 << 18;
+const MAX_WATCHES: usize = 1 << 18;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
@@ -115,7 +113,7 @@ impl Watches {
                 Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
                 Some((id, batch)) = self.batches.next() => self.deliver(id, batch)?,
                 () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
-                () = async { sleep(LOOK).await }, if self.asked.is_some() => {}
+                () = async { sleep(POLL_INTERVAL).await }, if self.asked.is_some() => {}
                 else => std::future::pending().await,
             }
             self.answer_progress_request();
@@ -154,7 +152,7 @@ impl Watches {
         };
         let keyspace = self.call.app.keyspace.clone();
         let watcher = match keyspace
-            .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), LONGEST_WAIT)
+            .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), MAX_WAIT)
             .await
         {
             Ok(watcher) => watcher.in_group(&self.group),
@@ -169,7 +167,8 @@ impl Watches {
         let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
         self.send(WatchResponse { created: true, ..self.response(id, revision) });
         let (cancel, registration) = AbortHandle::new_pair();
-        let (progress, is_quiet) = (Box::new(watcher.gauge()), request.progress_notify.then_some(true));
+        let progress = Box::new(watcher.gauge());
+        let is_quiet = request.progress_notify.then_some(true);
         self.open.insert(
             id,
             Open { keys, start, created: revision, fragments: request.fragment, is_quiet, progress, cancel },
@@ -191,7 +190,7 @@ impl Watches {
             return Err("mvcc: watcher range is empty".to_owned());
         }
         // Long keys take more memory, so fewer watches may have them.
-        if self.call.app.keyspace.watches() >= MOST_WATCHES / (1 + keys.size() / 1024) {
+        if self.call.app.keyspace.watches() >= MAX_WATCHES / (1 + keys.size() / 1024) {
             return Err(Status::OVERLOADED.to_string());
         }
         let id = match request.watch_id {
@@ -268,7 +267,8 @@ impl Watches {
     }
 
     fn report_quiet_watches(&mut self) {
-        let (latest, mut due) = (self.call.app.keyspace.revision(), Vec::new());
+        let latest = self.call.app.keyspace.revision();
+        let mut due = Vec::new();
         self.next_progress = Instant::now() + PROGRESS;
         for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_quiet.is_some()) {
             let progress = (open.progress)().min(latest);

@@ -4,15 +4,11 @@ use std::io::Write;
 
 use actix_web::body::MessageBody;
 use actix_web::http::StatusCode;
-use actix_web::http::header::{
-    HeaderMap, HeaderName, HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use muster_api::header as muster;
-use muster_api::kv::{
-    Item, Value, {self},
-};
+use muster_api::kv::{self, Item, Value};
 use muster_api::watch::{Event, EventKind};
 use muster_listener::{Outgoing, TooMuchUnread};
 use serde::Serialize;

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use actix_web::HttpRequest;
-use actix_web::http::header::{
-    HeaderMap, {self},
-};
+use actix_web::http::header::{self, HeaderMap};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -153,8 +151,10 @@ mod tests {
         });
         let mut payload: dev::Payload = dev::Payload::Stream { payload: Box::pin(pieces) };
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
-        let (admission, length) = (Admission::new(16 << 20), mib << 20);
-        let (mut share, since) = (admission.body(None, length).unwrap(), tokio::time::Instant::now());
+        let admission = Admission::new(16 << 20);
+        let length = mib << 20;
+        let mut share = admission.body(None, length).unwrap();
+        let since = tokio::time::Instant::now();
         let body = in_time(length, collect(payload, Some(length as u64), length, &mut share)).await;
         (body.is_ok_and(|body| body.len() == length), since.elapsed())
     }

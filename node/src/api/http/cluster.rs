@@ -17,7 +17,7 @@ use crate::api::AppState;
 use crate::api::gate::{Denial, Level};
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
-const HIGHEST_REVISION: u64 = 1 << 52;
+const MAX_REVISION: u64 = 1 << 52;
 
 /// `PUT /cluster/config/{name}`.
 pub(super) async fn set_config(
@@ -40,16 +40,16 @@ pub(super) async fn transfer(
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, Transfer) = arguments(app, request, payload, &["to"]).await?;
     let caller = caller(request);
-    let (moved, to) =
-        (app.admin.transfer(wanted.to, &caller.author, timeout), wanted.to.map_or("any voter".to_owned(), Into::into));
+    let moved = app.admin.transfer(wanted.to, &caller.author, timeout);
+    let to = wanted.to.map_or("any voter".to_owned(), Into::into);
     Ok(answer::ok(&caller.audit(format!("transfer the leadership to {to}"), moved).await?))
 }
 
 /// `POST /cluster/revision`.
 pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let (timeout, Revision { revision }) = arguments(app, request, payload, &["revision"]).await?;
-    if revision > HIGHEST_REVISION {
-        return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {HIGHEST_REVISION}")));
+    if revision > MAX_REVISION {
+        return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {MAX_REVISION}")));
     }
     let caller = caller(request);
     let skipped = app.keyspace.skip_to(revision, &caller.author, timeout);

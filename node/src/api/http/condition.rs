@@ -59,7 +59,7 @@ impl OfRead {
     /// Whether the client has the key at this modify revision. Without `If-None-Match` it knows only an absent key.
     pub(super) fn is_known(&self, current: Option<u64>) -> bool {
         match self.if_none_match {
-            Some(_) => self.judge(current) == Verdict::NotModified,
+            Some(_) => self.check(current) == Verdict::NotModified,
             None => current.is_none(),
         }
     }
@@ -73,7 +73,7 @@ impl OfRead {
     }
 
     /// Compares the conditions with a key's modify revision, in the order of RFC 9110, section 13.2.2.
-    pub(super) fn judge(&self, current: Option<u64>) -> Verdict {
+    pub(super) fn check(&self, current: Option<u64>) -> Verdict {
         let listed = |tags: &Tags| match (tags, current) {
             (_, None) => false,
             (Tags::Any, Some(_)) => true,
@@ -187,18 +187,18 @@ mod tests {
 
     #[test]
     fn reads_are_judged_in_the_order_of_the_rfc() {
-        let judge = |header, value: &'static str, current| {
+        let check = |header, value: &'static str, current| {
             let mut headers = HeaderMap::new();
             headers.insert(header, HeaderValue::from_static(value));
-            of_read(&headers).unwrap().judge(current)
+            of_read(&headers).unwrap().check(current)
         };
-        assert_eq!(judge(IF_NONE_MATCH, "\"5\"", Some(5)), Verdict::NotModified);
-        assert_eq!(judge(IF_NONE_MATCH, "W/\"5\"", Some(5)), Verdict::NotModified);
-        assert_eq!(judge(IF_NONE_MATCH, "*", Some(5)), Verdict::NotModified);
-        assert_eq!(judge(IF_NONE_MATCH, "\"4\"", Some(5)), Verdict::Go);
-        assert_eq!(judge(IF_NONE_MATCH, "*", None), Verdict::Go);
-        assert_eq!(judge(IF_MATCH, "\"5\"", Some(5)), Verdict::Go);
-        assert_eq!(judge(IF_MATCH, "W/\"5\"", Some(5)), Verdict::Go);
-        assert_eq!(judge(IF_MATCH, "*", None), Verdict::Failed);
+        assert_eq!(check(IF_NONE_MATCH, "\"5\"", Some(5)), Verdict::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "W/\"5\"", Some(5)), Verdict::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "*", Some(5)), Verdict::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "\"4\"", Some(5)), Verdict::Go);
+        assert_eq!(check(IF_NONE_MATCH, "*", None), Verdict::Go);
+        assert_eq!(check(IF_MATCH, "\"5\"", Some(5)), Verdict::Go);
+        assert_eq!(check(IF_MATCH, "W/\"5\"", Some(5)), Verdict::Go);
+        assert_eq!(check(IF_MATCH, "*", None), Verdict::Failed);
     }
 }

@@ -4,9 +4,7 @@
 
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
-use actix_web::http::header::{
-    HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderValue};
 use log::error;
 use muster_api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_api::key::KeyError;

@@ -1,8 +1,6 @@
 //! The fuzz targets for queries, headers and bodies of requests; see `crate::fuzz`.
 
-use actix_web::http::header::{
-    HeaderMap, HeaderName, HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::query::Query;
 use super::{Route, condition, idempotency, txn};

@@ -15,9 +15,7 @@ use serde_json::json;
 
 use super::{answer, body, unless_left};
 use crate::api::AppState;
-use crate::api::etcd::{
-    Codec, Head, Reply, Requests, VERSION, {self},
-};
+use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
 
 /// `GET /version`.
 pub(super) fn version() -> HttpResponse {

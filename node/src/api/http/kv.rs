@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use actix_web::http::StatusCode;
-use actix_web::http::header::{
-    HeaderMap, HeaderName, HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
@@ -15,14 +13,12 @@ use muster_api::users::{Access, Space};
 use muster_api::watch::History;
 use tokio::time::Instant;
 
-use super::condition::{
-    OfRead, Verdict, {self},
-};
+use super::condition::{self, OfRead, Verdict};
 use super::error::ApiError;
 use super::query::Query;
 use super::{answer, body, caller, idempotency, lease};
 use crate::api::AppState;
-use crate::api::admission::Aside;
+use crate::api::admission::WaitPermit;
 use crate::api::gate::Level;
 use crate::model::{
     Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, Rejection, RetryMark, Versioned, WriteError, Written,
@@ -40,7 +36,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
     let freshness = query.freshness()?;
-    let (revision, wait, timeout) = (query.number("revision")?, query.wait("wait")?, query.timeout()?);
+    let revision = query.number("revision")?;
+    let wait = query.wait("wait")?;
+    let timeout = query.timeout()?;
     query.finish()?;
     let conditions = condition::of_read(request.headers())?;
     let allow = || app.gate.allow_keys(&caller(request), Access::Read, Space::Kv, || Keys::One(key.clone().into()));
@@ -55,7 +53,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     };
     allow()?;
     let current = reading.data.as_ref().map(|found| found.modify_revision);
-    let mut response = match (conditions.judge(current), &reading.data) {
+    let mut response = match (conditions.check(current), &reading.data) {
         (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
         (Verdict::Go | Verdict::NotModified, None) => ApiError::no_such_key().into_response(),
         (Verdict::NotModified, Some(found)) => with_tags(HttpResponse::NotModified().finish(), found),
@@ -75,7 +73,8 @@ async fn long_poll(
     wait: Duration,
     timeout: Duration,
 ) -> Result<Reading<Option<Versioned>>, ApiError> {
-    let (until, _aside) = (Instant::now() + wait, app.admission.await_others(request.peer_addr())?);
+    let until = Instant::now() + wait;
+    let _aside = app.admission.await_others(request.peer_addr())?;
     // A node that is behind the client must not report its older value as a change.
     app.keyspace.catch_up(conditions.newest_known(), Instant::now() + timeout).await?;
     let mut is_over = false;
@@ -170,7 +169,8 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
         keys_only,
         revision: query.number("revision")?,
     };
-    let (freshness, timeout) = (query.freshness()?, query.timeout()?);
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
     query.finish()?;
     let keys = wanted.keys.clone();
     let allow = || app.gate.allow_read(&caller(request), &keys);
@@ -195,7 +195,9 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
 pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key: bytes::Bytes = Key::from_path(raw_key)?.into();
     let mut query = Query::parse(request.query_string())?;
-    let (page, freshness, timeout) = ((query.number("revision")?, query.page()?), query.freshness()?, query.timeout()?);
+    let page = (query.number("revision")?, query.page()?);
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
     query.finish()?;
     let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
     allow()?;
@@ -232,7 +234,7 @@ pub(super) fn aside<'a>(
     app: &'a AppState,
     request: &HttpRequest,
     freshness: Freshness,
-) -> Result<Option<Aside<'a>>, ApiError> {
+) -> Result<Option<WaitPermit<'a>>, ApiError> {
     match freshness.min_revision {
         Some(revision) if revision > app.keyspace.revision() => {
             Ok(Some(app.admission.await_others(request.peer_addr())?))
@@ -307,7 +309,7 @@ pub(super) async fn write(
     options: Options,
 ) -> Result<Written, ApiError> {
     if !app.keyspace.is_in_touch() {
-        Box::pin(app.keyspace.get_in_touch(options.timeout)).await?;
+        Box::pin(app.keyspace.await_leader_contact(options.timeout)).await?;
         Box::pin(super::let_in(app, request, Level::User)).await?;
     }
     let origin = options.origin(request, &operation)?;

@@ -6,20 +6,14 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::key::MAX_KEY;
 use muster_api::kv::{DeleteAnswer, MAX_PAGE, Value};
-use muster_api::lease::{
-    Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked, {self},
-};
+use muster_api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
 use muster_api::quantity::Span;
 use muster_api::users::{Access, Space};
 use muster_api::{ErrorCode, Key};
 
 use super::error::ApiError;
-use super::kv::{
-    Options, {self},
-};
-use super::query::{
-    Query, {self},
-};
+use super::kv::{self, Options};
+use super::query::{self, Query};
 use super::{answer, body, caller, idempotency, txn, unless_left};
 use crate::api::AppState;
 use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
@@ -35,7 +29,8 @@ pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payloa
 
 /// `POST /leases/{id}/renew`.
 pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
-    let (id, timeout) = (id(raw_id)?, Query::only_timeout(request)?);
+    let id = id(raw_id)?;
+    let timeout = Query::only_timeout(request)?;
     app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     Ok(answer::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
 }
@@ -43,7 +38,9 @@ pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -
 /// `GET` and `HEAD /leases/{id}`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let (id, after, timeout) = (id(raw_id)?, query.key("start_after")?, query.timeout()?);
+    let id = id(raw_id)?;
+    let after = query.key("start_after")?;
+    let timeout = query.timeout()?;
     query.finish()?;
     let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
     app.gate.allow_leases(&caller(request), Access::Read, vec![id], timeout).await?;
@@ -51,14 +48,16 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     app.gate.allow_leased_keys(&caller(request), id, &keys)?;
     let more = keys.len() > MAX_PAGE;
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
-    let (next, remaining_ms) = (keys.last().filter(|_| more).cloned(), time.remaining.as_millis() as u64);
+    let next = keys.last().filter(|_| more).cloned();
+    let remaining_ms = time.remaining.as_millis() as u64;
     let response = answer::ok(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
     Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
 /// `DELETE /leases/{id}`.
 pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
-    let (revoke, options) = (Operation::Revoke(id(raw_id)?), Options::only(request)?);
+    let revoke = Operation::Revoke(id(raw_id)?);
+    let options = Options::only(request)?;
     let Written { revision, existed } = kv::write(app, request, revoke, options).await?;
     let mut response = answer::ok(&Revoked { revision, deleted: existed });
     answer::revision(response.headers_mut(), revision);
@@ -72,7 +71,8 @@ pub(super) async fn lock(
     payload: Payload,
     raw_name: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let (name, timeout) = (name(raw_name)?, Query::only_timeout(request)?);
+    let name = name(raw_name)?;
+    let timeout = Query::only_timeout(request)?;
     let (Acquire { ttl, lease, wait, value, text }, _) = body::json(app, request, payload, body::SHORT).await?;
     let lease = match lifetime(ttl.map(|ttl| ttl.0), lease)? {
         Lifetime::Ttl(_) if idempotency::key(request.headers())?.is_some() => {
@@ -106,7 +106,8 @@ pub(super) async fn lock(
 
 /// `GET` and `HEAD /locks/{name}`.
 pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
-    let (name, timeout) = (name(raw_name)?, Query::only_timeout(request)?);
+    let name = name(raw_name)?;
+    let timeout = Query::only_timeout(request)?;
     let holder = app.keyspace.holder(&allowed(app, request, &name, Access::Read)?, timeout).await?;
     allowed(app, request, &name, Access::Read)?;
     holder.map(held).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
@@ -115,7 +116,9 @@ pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str
 /// `DELETE /locks/{name}?token=T`.
 pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let (name, token, timeout) = (name(raw_name)?, query.number("token")?, query.timeout()?);
+    let name = name(raw_name)?;
+    let token = query.number("token")?;
+    let timeout = query.timeout()?;
     query.finish()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
     match app
@@ -146,9 +149,11 @@ fn held(Holder { token, lease, key, value, .. }: Holder) -> HttpResponse {
 /// The name of a lock. Its keys must not be too long.
 fn name(raw: &str) -> Result<Key, ApiError> {
     /// Escaping can triple the length. The rest is for the prefix and the id of the lease.
-    const LONGEST: usize = MAX_KEY / 4;
-    let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= LONGEST);
-    name.ok_or_else(|| ApiError::bad_request(format!("the name of a lock is like a key, and has 1 to {LONGEST} bytes")))
+    const MAX_NAME: usize = MAX_KEY / 4;
+    let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= MAX_NAME);
+    name.ok_or_else(|| {
+        ApiError::bad_request(format!("the name of a lock is like a key, and has 1 to {MAX_NAME} bytes"))
+    })
 }
 
 /// Parses the id of a lease.
@@ -168,7 +173,9 @@ pub(super) fn lifetime(ttl: Option<Duration>, lease: Option<LeaseId>) -> Result<
 
 fn millis(ttl: Duration) -> Result<u64, ApiError> {
     if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
-        let (given, least, most) = (Span(ttl), Span(MIN_TTL), Span(MAX_TTL));
+        let given = Span(ttl);
+        let least = Span(MIN_TTL);
+        let most = Span(MAX_TTL);
         return Err(ApiError::bad_request(format!("invalid `ttl` {given}: it must be {least} to {most}")));
     }
     Ok(ttl.as_millis() as u64)

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, MessageBody};
-use actix_web::http::header::{
-    HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderValue};
 
 use super::{ROUTES, Route, Verb, layout};
 use crate::api::AppState;

@@ -375,7 +375,7 @@ async fn guarded(
         app.keyspace.has_data()?;
     } else if (needs_leader || at.route == Route::Backup) && !app.keyspace.is_in_touch() {
         let _place = app.admission.unidentified(muster_listener::peer(request).as_deref())?;
-        Box::pin(app.keyspace.get_in_touch(Query::timeout_of(request))).await?;
+        Box::pin(app.keyspace.await_leader_contact(Query::timeout_of(request))).await?;
     }
     // Without users, only the log of changes needs the caller.
     if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
@@ -429,7 +429,8 @@ async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> 
         Err(error) if verb.only_reads() => error.into_response(),
         Err(error) => error.of_write().into_response(),
     };
-    let (route, took) = (at.map(|at| at.route), came.elapsed());
+    let route = at.map(|at| at.route);
+    let took = came.elapsed();
     app.metrics.answered(route, verb, &response, took);
     if matches!(route, Some(Route::Key | Route::Keys | Route::Txn | Route::RingKey | Route::RingKeys))
         && !request.query_string().contains("wait=")

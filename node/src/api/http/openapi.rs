@@ -149,7 +149,8 @@ mod tests {
             network: vec![],
         };
         let lease: lease::LeaseId = "1".parse().unwrap();
-        let (value, ttl) = (kv::Value::default(), Span(Duration::ZERO));
+        let value = kv::Value::default();
+        let ttl = Span(Duration::ZERO);
         let item = kv::Item {
             value: Some(value.clone()),
             content_type: Some(String::new()),

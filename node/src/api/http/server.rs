@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
-use actix_web::web::{
-    Payload, ServiceConfig, {self},
-};
+use actix_web::web::{self, Payload, ServiceConfig};
 use muster_listener::{Limits, Site};
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;

@@ -12,9 +12,7 @@ use muster_api::txn::{
 };
 
 use super::error::ApiError;
-use super::kv::{
-    Options, {self},
-};
+use super::kv::{self, Options};
 use super::{answer, body, caller, lease, query};
 use crate::api::AppState;
 use crate::api::state::WriteLimits;

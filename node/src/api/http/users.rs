@@ -11,9 +11,7 @@ use muster_api::users::{
 use muster_api::{ErrorCode, Key};
 
 use super::error::ApiError;
-use super::query::{
-    Query, {self},
-};
+use super::query::{self, Query};
 use super::{answer, body, caller};
 use crate::api::AppState;
 use crate::api::gate::Level;
@@ -21,15 +19,16 @@ use crate::model::Keys;
 use crate::model::users::{Permission, Secrets, UserChange};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
-const LONGEST_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
+const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// 16 KiB hold a permission with two of the longest keys, however they are escaped.
-const LONGEST_CHANGE: usize = 16 << 10;
+const MAX_CHANGE: usize = 16 << 10;
 
 /// `GET` and `HEAD /users`.
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::parse(request.query_string())?.finish()?;
     app.gate.catch_up().await;
-    let (caller, all) = (caller(request), app.gate.users());
+    let caller = caller(request);
+    let all = app.gate.users();
     let only = app.gate.limited(&caller)?.map(|(_, name)| name);
     let users = all.users.iter().filter(|(name, _)| only.is_none_or(|only| only == *name));
     let is_shown = |role: &String| only.is_none() || users.clone().any(|(_, user)| user.roles.contains(role));
@@ -47,8 +46,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
 
 /// `POST /users`.
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let (timeout, caller) = (Query::only_timeout(request)?, caller(request));
-    let (change, _share) = body::json(app, request, payload, LONGEST_CHANGE).await?;
+    let timeout = Query::only_timeout(request)?;
+    let caller = caller(request);
+    let (change, _share) = body::json(app, request, payload, MAX_CHANGE).await?;
     app.gate.catch_up().await;
     app.gate.allow(&caller, Level::Root)?;
     let secrets = async |password: Option<String>| match password {
@@ -101,8 +101,8 @@ pub(super) async fn login(app: &AppState, request: &HttpRequest, payload: Payloa
     Query::only_timeout(request)?;
     let (TokenRequest { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
     let ttl = ttl.unwrap_or(Span(DEFAULT_TTL));
-    if !(Duration::from_secs(1)..=LONGEST_TTL).contains(&ttl.0) {
-        return Err(ApiError::bad_request(format!("invalid `ttl` {ttl}: it must be 1s to {}", Span(LONGEST_TTL))));
+    if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl.0) {
+        return Err(ApiError::bad_request(format!("invalid `ttl` {ttl}: it must be 1s to {}", Span(MAX_TTL))));
     }
     match caller(request).with_password() {
         Some(login) => Ok(answer::ok(&Token { token: login.token(ttl.0, false), ttl })),

@@ -29,9 +29,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::ApiError;
-use super::query::{
-    Query, {self},
-};
+use super::query::{self, Query};
 use super::{answer, caller, kv};
 use crate::api::AppState;
 use crate::api::gate::Caller;
@@ -40,13 +38,13 @@ use crate::service::watch::Watcher;
 
 /// 10 s: proxies close a connection that is silent for a minute, and some for half of that.
 const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
-const SHORTEST_PROGRESS: Duration = Duration::from_millis(100);
+const MIN_PROGRESS: Duration = Duration::from_millis(100);
 /// A long poll ends with the revision that brings it to 1 MiB.
 const POLL_BYTES: usize = 1 << 20;
 /// A long poll may take one second longer than its `wait` to read old events.
 const CATCH_UP: Duration = Duration::from_secs(1);
 /// 32 MiB: a larger revision needs a stream.
-const LARGEST_POLL: usize = 32 << 20;
+const MAX_POLL: usize = 32 << 20;
 /// 512 bytes hold an event with a value of 256.
 const USUAL_EVENT: usize = 512;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
@@ -69,15 +67,19 @@ fn is_for_the_page(error: &ApiError) -> bool {
 
 async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let (keys, previous, wait) = (keys(&mut query)?, query.flag("previous")?, query.wait("wait")?);
+    let keys = keys(&mut query)?;
+    let previous = query.flag("previous")?;
+    let wait = query.wait("wait")?;
     let from = resumed(request)?.or(query.number("from")?);
-    let (every, freshness, timeout) =
-        (query.wait("progress")?.unwrap_or(DEFAULT_PROGRESS), query.freshness()?, query.timeout()?);
+    let every = query.wait("progress")?.unwrap_or(DEFAULT_PROGRESS);
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
     query.finish()?;
-    if every < SHORTEST_PROGRESS {
+    if every < MIN_PROGRESS {
         return Err(query::bad("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
-    let (began, aside) = (Instant::now(), kv::aside(app, request, freshness)?);
+    let began = Instant::now();
+    let aside = kv::aside(app, request, freshness)?;
     let caller = caller(request);
     app.gate.allow_read(&caller, &keys)?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
@@ -153,7 +155,9 @@ async fn poll(
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
     let _aside = app.admission.await_others(request.peer_addr())?;
-    let (mut events, mut bytes, latest) = (Vec::<json::Event>::new(), 0, app.keyspace.revision());
+    let mut events = Vec::<json::Event>::new();
+    let mut bytes = 0;
+    let latest = app.keyspace.revision();
     loop {
         let progress = watcher.progress();
         // Even a poll that does not wait looks at the history that this node has.
@@ -175,7 +179,7 @@ async fn poll(
             bytes += encoded(app, request.peer_addr(), &event, previous).len();
             events.push(to_json(&event, previous));
         }
-        if let Some(next) = events.last().map(json::Event::revision).filter(|_| bytes > LARGEST_POLL) {
+        if let Some(next) = events.last().map(json::Event::revision).filter(|_| bytes > MAX_POLL) {
             events.retain(|event| event.revision() < next);
             if !events.is_empty() {
                 return polled(app, request, Events { next, events });

@@ -127,7 +127,8 @@ impl Discovery {
         registries.sort_by(|a, b| a.endpoint().cmp(b.endpoint()));
         registries.dedup_by(|a, b| a.endpoint() == b.endpoint());
         let unheard = registries.iter().map(|registry| (registry.endpoint().to_owned(), Word::Untried)).collect();
-        let (own, replaced) = (registration.cluster_id, registration.replaces.clone());
+        let own = registration.cluster_id;
+        let replaced = registration.replaces.clone();
         let picture = watch::Sender::new(Picture { own, replaced, ..Picture::default() });
         let shared = Shared {
             id,

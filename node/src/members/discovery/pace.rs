@@ -6,7 +6,7 @@ use std::time::Duration;
 /// founding and joining do not wait for the next request.
 const NEWCOMER: u32 = 3;
 /// 50 ms, even if a registry asks for less, so that a node never polls in a tight loop.
-const SHORTEST: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// 100 ms: the first try after a failure; a registry that restarts is back about as soon.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 /// 600 ms, jitter included. A registry that started without saved data waits two seconds before it offers a founding.
@@ -24,7 +24,7 @@ impl Pace {
     pub(super) fn answered(&mut self, renewal: Duration, has_cluster: bool, chance: f64) -> Duration {
         self.failures = 0;
         let wanted = if has_cluster { renewal } else { renewal / NEWCOMER };
-        jittered(wanted.max(SHORTEST), chance)
+        jittered(wanted.max(MIN_INTERVAL), chance)
     }
 
     /// After a failure: how long until the next try.
@@ -52,7 +52,7 @@ mod tests {
         assert_eq!(pace.answered(RENEWAL, true, 1.0), RENEWAL);
         assert_eq!(pace.answered(RENEWAL, true, 0.0), Duration::from_millis(900));
         assert_eq!(pace.answered(RENEWAL, false, 1.0), Duration::from_millis(400));
-        assert_eq!(pace.answered(Duration::ZERO, true, 1.0), SHORTEST);
+        assert_eq!(pace.answered(Duration::ZERO, true, 1.0), MIN_INTERVAL);
     }
 
     #[test]

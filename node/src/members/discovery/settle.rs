@@ -10,9 +10,7 @@
 use std::time::Duration;
 
 use log::{info, warn};
-use muster_api::registry::{
-    Founding, {self},
-};
+use muster_api::registry::{self, Founding};
 use muster_client::http::{Recorded, Registry};
 use uuid::Uuid;
 
@@ -211,7 +209,9 @@ mod tests {
     fn never_two_clusters_in_any_order_of_requests() {
         for order in 0..1_u32 << 16 {
             let mut held: [Option<usize>; 2] = [None; 2];
-            let (mut step, mut founded, mut gone) = ([0; 2], BTreeSet::new(), [false; 2]);
+            let mut step = [0; 2];
+            let mut founded = BTreeSet::new();
+            let mut gone = [false; 2];
             let steps = (0..16).map(|digit| (order >> digit & 1) as usize).chain((0..16).map(|digit| digit % 2));
             for founder in steps {
                 if gone[founder] || founded.contains(&founder) {

@@ -31,9 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
-use super::frame::{
-    FrameReader, {self},
-};
+use super::frame::{self, FrameReader};
 use super::{ConnectError, PeerStream, Peers};
 
 #[cfg(test)]
@@ -325,9 +323,12 @@ where
     let mut number = 0;
     let mut lateness = Lateness::since(Instant::now());
     let mut dialling: Option<BoxFuture<'d, Result<S, ConnectError>>> = None;
-    let (mut next, mut arrived) = (VecDeque::from(requests), Vec::new());
+    let mut next = VecDeque::from(requests);
+    let mut arrived = Vec::new();
     // The frames that are being sent, when that began, and when the peer last took some of them.
-    let (mut out, mut began, mut taken) = (BytesMut::new(), Instant::now(), Instant::now());
+    let mut out = BytesMut::new();
+    let mut began = Instant::now();
+    let mut taken = Instant::now();
     loop {
         // Some callers may have given up meanwhile.
         next.retain(|job| !job.answer.is_closed());

@@ -161,7 +161,8 @@ async fn a_peer_has_time_to_answer_after_a_long_request() {
     let (near, far) = duplex(1024);
     let ((reader, writer), (mut far_reader, mut far_writer)) = (split(near), split(far));
     let mut near = Ends { reader: FrameReader::new(reader), writer };
-    let (mut frame, mut part) = (BytesMut::new(), [0; 1024]);
+    let mut frame = BytesMut::new();
+    let mut part = [0; 1024];
     frame::put(&mut frame, 0, &long()).unwrap();
     let (asked, answered) = job(long());
     let peer = async {

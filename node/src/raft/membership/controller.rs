@@ -10,9 +10,7 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::rules::{
-    CAUGHT_UP, Change, Life, View, {self},
-};
+use super::rules::{self, CAUGHT_UP, Change, Life, View};
 use crate::members::roster::Roster;
 use crate::model::settings;
 use crate::raft::types::{Node, NodeId};
@@ -20,7 +18,7 @@ use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, Call, Calls};
 
 /// How often the leader looks again if nothing has changed, because replicas catch up and time-outs expire in between.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a change may take. The next look shows what became of it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,7 +36,8 @@ struct Memory {
 
 /// Runs until the node stops.
 pub(in crate::raft) async fn run(cluster: Arc<ClusterView>, calls: Calls) {
-    let (mut leadership, mut roster) = (cluster.leadership(), cluster.roster.clone());
+    let mut leadership = cluster.leadership();
+    let mut roster = cluster.roster.clone();
     let mut configuration = cluster.configuration();
     let mut memory = Memory::default();
     loop {
@@ -47,7 +46,7 @@ pub(in crate::raft) async fn run(cluster: Arc<ClusterView>, calls: Calls) {
             changed = leadership.changed() => changed.is_ok(),
             changed = roster.changed() => changed.is_ok(),
             changed = configuration.changed() => changed.is_ok(),
-            () = tokio::time::sleep(LOOK), if leads => true,
+            () = tokio::time::sleep(POLL_INTERVAL), if leads => true,
         };
         if !goes_on {
             return;
@@ -104,7 +103,8 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
     let caught_up = learners.iter().filter(|(_, lag)| lag.is_some_and(|lag| lag <= CAUGHT_UP));
     memory.caught_up = caught_up.map(|(id, _)| (*id, memory.caught_up.get(id).copied().unwrap_or(now))).collect();
 
-    let (roster, configuration) = (cluster.roster(), cluster.configuration.borrow().clone());
+    let roster = cluster.roster();
+    let configuration = cluster.configuration.borrow().clone();
     let known = roster.members.keys().chain(&voters).chain(learners.keys()).copied().collect::<BTreeSet<Uuid>>();
     let mut nodes = BTreeMap::new();
     for id in known {

@@ -267,7 +267,8 @@ mod tests {
     #[test]
     fn a_learner_that_comes_as_a_voter_dies_waits() {
         let mut view = view(&[1, 2, 3, 4], &[5], &[]);
-        let (came, died) = (Duration::from_millis(300), Duration::from_millis(700));
+        let came = Duration::from_millis(300);
+        let died = Duration::from_millis(700);
         view.nodes.insert(id(5), Node { caught_up_for: came, ..ALIVE });
         view.nodes.insert(id(4), Node { silent_for: died, ..ALIVE });
         assert_eq!(next_change(&view), None);

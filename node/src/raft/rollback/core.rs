@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::memory::Mark;
 use super::objection::Objection;
 use super::verdict::{
-    Others, Round, Verdict, barred, goes_on_without, judge, knows_later_voters, leaves_no_majority, newer,
+    Others, Round, Verdict, barred, check, goes_on_without, knows_later_voters, leaves_no_majority, newer,
 };
 use crate::raft::wire::PeerRecord;
 
@@ -191,7 +191,7 @@ impl Core {
     }
 
     fn conclude(&mut self, now: Instant, round: &Round) {
-        match judge(round, self.held, self.others.as_ref(), now.duration_since(self.started)) {
+        match check(round, self.held, self.others.as_ref(), now.duration_since(self.started)) {
             Verdict::RolledBack(why) => self.object(Objection::RolledBack(why)),
             Verdict::Wait(why) => {
                 if self.eligibility.waits_for != why {

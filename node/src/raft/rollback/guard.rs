@@ -131,8 +131,10 @@ impl Guard {
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let view = &self.context.view;
         // Reuse these receivers. A fresh clone of an unread one always reports a change.
-        let (mut roster, mut cluster_id) = (view.roster.clone(), view.cluster_id.clone());
-        let (mut asked, mut strangers) = (BTreeSet::new(), Strangers::default());
+        let mut roster = view.roster.clone();
+        let mut cluster_id = view.cluster_id.clone();
+        let mut asked = BTreeSet::new();
+        let mut strangers = Strangers::default();
         let mut written = Instant::now();
         let mut disk = self.context.storage.disk();
         loop {
@@ -278,7 +280,9 @@ impl Guard {
     /// Asks the other voters, and the live nodes that belong to this cluster.
     async fn ask_members(&self) -> Round {
         let view = &self.context.view;
-        let (me, voters, roster) = (view.me(), view.voters(), view.roster());
+        let me = view.me();
+        let voters = view.voters();
+        let roster = view.roster();
         let ours = |id: &Uuid| {
             roster.members.get(id).is_some_and(|entry| {
                 entry.state.is_live() && entry.card.cluster_id.is_some() && entry.card.cluster_id == view.cluster_id()

@@ -11,12 +11,8 @@
 //! A new version is written beside the file, synced, and renamed over it.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    Write, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -34,7 +30,7 @@ const VERSION: u16 = 1;
 const HEAD: usize = 16;
 const ROW: usize = 40;
 /// Nodes that are remembered: far more than there are voters. Beyond that, those with the oldest stamps are forgotten.
-const MOST: usize = 256;
+const MAX_NODES: usize = 256;
 
 /// How far a node has come, by what was synced to its disk. On an intact disk, none of the three ever goes back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +128,8 @@ impl Memory {
         if !self.unwritten.swap(false, Ordering::AcqRel) {
             return;
         }
-        let (path, bytes) = (self.path.clone(), encode(&self.marks.lock()));
+        let path = self.path.clone();
+        let bytes = encode(&self.marks.lock());
         let written = spawn_blocking(move || write(&path, &bytes)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             self.unwritten.store(true, Ordering::Release);
@@ -150,7 +147,7 @@ fn note(marks: &mut Marks, id: Uuid, mark: Mark) -> News {
         return News::None;
     }
     marks.insert(id, before.max(mark));
-    while marks.len() > MOST {
+    while marks.len() > MAX_NODES {
         let oldest = marks.iter().min_by_key(|(_, mark)| mark.stamp).map(|(id, _)| *id);
         oldest.and_then(|id| marks.remove(&id));
     }
@@ -250,7 +247,8 @@ mod tests {
     #[test]
     fn marks_survive_a_restart_and_never_go_back() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut marks, id) = (Marks::new(), Uuid::from_u128(7));
+        let mut marks = Marks::new();
+        let id = Uuid::from_u128(7);
         assert_eq!(note(&mut marks, id, Mark { stamp: 5, term: 2, index: 9 }), News::Life);
         assert_eq!(note(&mut marks, id, Mark { stamp: 5, term: 1, index: 20 }), News::Further);
         assert_eq!(note(&mut marks, id, Mark { stamp: 4, term: 2, index: 20 }), News::None);
@@ -298,7 +296,7 @@ mod tests {
         for n in 1..=300u64 {
             note(&mut marks, Uuid::from_u128(n.into()), Mark { stamp: n, ..Mark::default() });
         }
-        assert_eq!(marks.len(), MOST);
+        assert_eq!(marks.len(), MAX_NODES);
         assert!(marks.contains_key(&Uuid::from_u128(300)) && !marks.contains_key(&Uuid::from_u128(1)));
     }
 }

@@ -82,7 +82,7 @@ pub(super) enum Verdict {
 }
 
 /// `held` is what the disk held when this node began to ask, and `waited` the time since.
-pub(super) fn judge(round: &Round, held: Mark, others: Option<&Others>, waited: Duration) -> Verdict {
+pub(super) fn check(round: &Round, held: Mark, others: Option<&Others>, waited: Duration) -> Verdict {
     if let Some(why) = round.answers.iter().find_map(|(id, record)| newer(held, *id, record)) {
         return Verdict::RolledBack(why);
     }
@@ -97,7 +97,7 @@ pub(super) fn judge(round: &Round, held: Mark, others: Option<&Others>, waited: 
         let text = "this node has just started and has not heard from enough of the other voters of its cluster yet";
         return Verdict::Wait(text.to_owned());
     }
-    judge_lone(round, others, waited)
+    check_lone(round, others, waited)
 }
 
 /// Says why the disk was rolled back, if a member remembers more of this node than the disk holds.
@@ -116,7 +116,7 @@ pub(super) fn newer(held: Mark, id: Uuid, record: &PeerRecord) -> Option<String>
     Some(format!("{id} remembers {what}"))
 }
 
-fn judge_lone(round: &Round, others: Option<&Others>, waited: Duration) -> Verdict {
+fn check_lone(round: &Round, others: Option<&Others>, waited: Duration) -> Verdict {
     let wait = |why: &str| Verdict::Wait(format!("by its disk this node is the only voter of its cluster, but {why}"));
     let Some(others) = others else {
         return wait("it does not know yet whether there are others");
@@ -169,7 +169,8 @@ pub(super) fn barred(round: &Round) -> BTreeSet<Uuid> {
 
 /// Whether too few voters are left to elect a leader without this node and those that are barred.
 pub(super) fn leaves_no_majority(round: &Round) -> bool {
-    let (voters, barred) = (round.latest_voters(), barred(round));
+    let voters = round.latest_voters();
+    let barred = barred(round);
     let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id)).count();
     !round.answers.is_empty() && able * 2 <= voters.len()
 }
@@ -215,7 +216,7 @@ mod tests {
             remembered: if somebody { vec!["10.0.0.2:1".to_owned()] } else { Vec::new() },
             registries,
         });
-        judge(&round(voters, answers), HELD, others.as_ref(), waited)
+        check(&round(voters, answers), HELD, others.as_ref(), waited)
     }
 
     fn waits(verdict: &Verdict) -> bool {
@@ -265,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_lone_voter_waits_for_others_that_it_may_have() {
-        let (soon, late) = (Duration::ZERO, LONE_WAIT);
+        let soon = Duration::ZERO;
+        let late = LONE_WAIT;
         let lone = |others, waited| ask(&[ME], &[], others, waited);
         assert_eq!(lone(Some((Registries::Unnamed, false)), soon), Verdict::Vote(None), "a node that never had a peer");
         assert_eq!(lone(Some((Registries::Nobody, false)), soon), Verdict::Vote(None));

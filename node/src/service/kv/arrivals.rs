@@ -105,7 +105,9 @@ mod tests {
             tokio::spawn(async move { arrivals.reached(revision).await })
         };
         wait(0).await.unwrap();
-        let (fifth, seventh, last) = (wait(5), wait(7), wait(u64::MAX));
+        let fifth = wait(5);
+        let seventh = wait(7);
+        let last = wait(u64::MAX);
         let moment = Duration::from_millis(1);
         let at = |revision| {
             progress.send_modify(|progress| progress.revision = revision);

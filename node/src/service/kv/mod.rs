@@ -156,7 +156,7 @@ impl Keyspace {
     }
 
     /// Catches up unless this node [is in touch](Self::is_in_touch).
-    pub async fn get_in_touch(&self, timeout: Duration) -> Result<(), WriteError> {
+    pub async fn await_leader_contact(&self, timeout: Duration) -> Result<(), WriteError> {
         if self.is_in_touch() {
             return Ok(());
         }

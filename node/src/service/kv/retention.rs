@@ -43,7 +43,7 @@ impl Ages {
 /// The size limit of a history that has `bytes` now. It gets at most half of the space that is free or that it takes.
 fn limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
     let half = bytes.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
-    wanted.min(half.max(settings::SMALLEST_HISTORY))
+    wanted.min(half.max(settings::MIN_HISTORY))
 }
 
 /// Runs until it is dropped.
@@ -53,12 +53,16 @@ pub(super) async fn run(
     state: Arc<State>,
     disk: watch::Receiver<DiskState>,
 ) {
-    let (mut ages, mut earlier, progress) = (Ages::default(), VecDeque::new(), state.progress());
+    let mut ages = Ages::default();
+    let mut earlier = VecDeque::new();
+    let progress = state.progress();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let (now, disk, configuration) = (*progress.borrow(), *disk.borrow(), view.configuration().borrow().clone());
+        let now = *progress.borrow();
+        let disk = *disk.borrow();
+        let configuration = view.configuration().borrow().clone();
         state.limit_history(limit(settings::history_size(&configuration), state.history_bytes(), &disk));
         let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
@@ -90,7 +94,9 @@ mod tests {
 
     #[test]
     fn every_revision_of_the_last_hour_stays_readable() {
-        let (start, hour, mut ages) = (Instant::now(), Duration::from_secs(3_600), Ages::default());
+        let start = Instant::now();
+        let hour = Duration::from_secs(3_600);
+        let mut ages = Ages::default();
         for second in 0..10_000 {
             // One write a second, for 5,000 s.
             let floor = ages.floor(start + Duration::from_secs(second), second.min(5_000), hour);

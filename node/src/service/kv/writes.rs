@@ -12,14 +12,14 @@ use crate::model::idempotency::REMEMBERED_MS;
 use crate::model::session::MAX_SESSIONS;
 use crate::model::users::UserChange;
 use crate::model::{
-    Author, ClusterOperation, ClusterVersion, Command, Operation, Origin, Outcome, Ran, ReadError, RetryMark, Step,
-    StepResult, Txn, TxnResult, Write, WriteError, Written,
+    Author, ClusterOperation, ClusterVersion, Command, Operation, Origin, Outcome, ReadError, RetryMark, Step,
+    StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
 use crate::storage::state::Reader;
 
 /// 9 min. The cluster forgets a session after ten, and an admitted write may wait for a minute before it is applied.
-const LONGEST_IDLE: Duration = Duration::from_millis(REMEMBERED_MS - 60_000);
+const MAX_IDLE: Duration = Duration::from_millis(REMEMBERED_MS - 60_000);
 
 impl Keyspace {
     /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
@@ -50,9 +50,9 @@ impl Keyspace {
     }
 
     /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.
-    pub async fn apply_txn(&self, txn: Arc<Txn>, origin: Origin, deadline: Instant) -> Result<Ran, WriteError> {
+    pub async fn apply_txn(&self, txn: Arc<Txn>, origin: Origin, deadline: Instant) -> Result<TxnOutcome, WriteError> {
         match self.change(Operation::Txn(txn), origin, deadline).await? {
-            Outcome::Txn { revision, path, existed } => Ok(Ran { revision, path, existed }),
+            Outcome::Txn { revision, path, existed } => Ok(TxnOutcome { revision, path, existed }),
             _ => Err(WriteError::IdempotencyMismatch),
         }
     }
@@ -92,7 +92,8 @@ impl Keyspace {
         author: &Author,
         timeout: Duration,
     ) -> Result<(), WriteError> {
-        let (deadline, old) = (Instant::now() + timeout, self.view.without_users());
+        let deadline = Instant::now() + timeout;
+        let old = self.view.without_users();
         // Once there are users, all replicas know them.
         if !old.is_empty() && self.users().borrow().changes == 0 {
             let old = old.join(", ");
@@ -215,7 +216,7 @@ impl Keyspace {
     /// From [`ClusterVersion::V3_4`] on, the replicas decide this when they apply the write.
     async fn check_session(&self, id: WriteId, deadline: Instant) -> Result<(), WriteError> {
         let is_known = || match self.state.session_idle(id.session) {
-            Some(idle) => idle < LONGEST_IDLE,
+            Some(idle) => idle < MAX_IDLE,
             // Only a session's first writes may open it.
             None => id.settled_below == 1 && self.state.sessions() < MAX_SESSIONS,
         };

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use muster_cluster::world;
-use muster_ring_core::layout::LEAST_RANGES;
+use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::{Actor, HashRange, NodeNumber};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -17,7 +17,7 @@ pub(super) struct Actors(Vec<(Mutex<()>, AtomicU32)>);
 impl Actors {
     pub(super) fn new() -> Self {
         let start = world::random() as u32;
-        Self((0..LEAST_RANGES).map(|_| (Mutex::new(()), AtomicU32::new(start))).collect())
+        Self((0..MIN_RANGES).map(|_| (Mutex::new(()), AtomicU32::new(start))).collect())
     }
 
     /// Waits for other writes of the key with this hash, and of its neighbours.
@@ -45,6 +45,6 @@ impl Actors {
     }
 
     fn range(&self, hash: u64) -> &(Mutex<()>, AtomicU32) {
-        &self.0[HashRange::of(hash, LEAST_RANGES).number]
+        &self.0[HashRange::of(hash, MIN_RANGES).number]
     }
 }

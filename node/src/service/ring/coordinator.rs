@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::recent::LONGEST_REQUEST;
+use muster_ring_core::recent::MAX_REQUEST;
 use muster_ring_core::{Attempt, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Write};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -18,7 +18,7 @@ use crate::peers::rpc::{Pending, RpcError};
 use crate::storage::ring::{Merging, RingKey, RingStore};
 
 /// 30 ms: if an owner takes longer to answer, the others are asked as well. It may have just failed.
-const USUAL: Duration = Duration::from_millis(30);
+const HEDGE_DELAY: Duration = Duration::from_millis(30);
 
 /// An operation that this node carries out. It also ends early, when the connection of the client or of the node that has
 /// forwarded it is lost.
@@ -56,7 +56,7 @@ impl Ring {
     pub(super) async fn coordinate(&self, request: RingRequest, this_try: Try) -> Result<Found, RingError> {
         let RingRequest { key, change, consistency, timeout } = request;
         let began = Instant::now();
-        let deadline = began + timeout.min(LONGEST_REQUEST);
+        let deadline = began + timeout.min(MAX_REQUEST);
         if change.as_ref().is_some_and(|change| change.value.is_some()) && self.is_full() {
             return Err(RingError::NotReady(format!("the disk of {} is full", self.view.name(self.me))));
         }
@@ -65,7 +65,8 @@ impl Ring {
         }
         let late = |why: &str| RingError::TooFew(format!("{why} took too long"));
         let store = timeout_at(deadline, self.store()).await.map_err(|_| late("opening the files of the ring"))?;
-        let (store, key) = (store.map_err(|error| RingError::Storage(error.0))?, self.ring_key(&key));
+        let store = store.map_err(|error| RingError::Storage(error.0))?;
+        let key = self.ring_key(&key);
         let loaded = timeout_at(deadline, store.load(&key)).await.map_err(|_| late("reading the key from the disk"))?;
         loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.view.name(self.me))))?;
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
@@ -78,7 +79,8 @@ impl Ring {
             None => None,
         };
         let layout = self.layout();
-        let (me, slot) = (store.number, layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone());
+        let me = store.number;
+        let slot = layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone();
         if !slot.readers().contains(&me) {
             return Err(RingError::NotOwner);
         }
@@ -103,7 +105,11 @@ impl Ring {
         let is_away = |node: &NodeNumber| self.live_id(&layout, *node).is_none();
         let coordinator = Coordinator { me, away: slot.readers().iter().copied().filter(is_away).collect() };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let (horizon, own, asked, storing, reasons) = (layout.horizon, None, Vec::new(), None, Vec::new());
+        let horizon = layout.horizon;
+        let own = None;
+        let asked = Vec::new();
+        let storing = None;
+        let reasons = Vec::new();
         Running { ring: self, store, layout, horizon, me, key, attempt, began, operation, own, asked, storing, reasons }
             .run(deadline)
             .await
@@ -112,7 +118,7 @@ impl Ring {
 
 impl Running<'_> {
     async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
-        let mut until = deadline.min(self.began + USUAL);
+        let mut until = deadline.min(self.began + HEDGE_DELAY);
         loop {
             match self.operation.poll() {
                 #[cfg(simulated)]
@@ -156,7 +162,8 @@ impl Running<'_> {
     }
 
     fn read(&mut self, owner: NodeNumber, votes: bool) {
-        let (epoch, attempt) = (self.operation.epoch(), self.attempt());
+        let epoch = self.operation.epoch();
+        let attempt = self.attempt();
         if owner != self.me {
             let digest = self.own.as_ref().map(|own| self.key.digest(own));
             return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
@@ -175,19 +182,23 @@ impl Running<'_> {
     }
 
     fn send_copy(&mut self, owner: NodeNumber, record: &Record, offered: Option<Attempt>) {
-        let (horizon, epoch, key) = (self.horizon, self.operation.epoch(), self.key.name());
+        let horizon = self.horizon;
+        let epoch = self.operation.epoch();
+        let key = self.key.name();
         self.send(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
     }
 
     fn send(&mut self, owner: NodeNumber, call: RingCall) {
         let id = self.layout.id(owner).unwrap_or_default();
-        let (round, has_copy) = (self.operation.round(), matches!(call, RingCall::Store { .. }));
+        let round = self.operation.round();
+        let has_copy = matches!(call, RingCall::Store { .. });
         self.asked.push(Asked { owner, round, has_copy, answer: self.ring.calls.send(id, call) });
     }
 
     /// Merges a copy into this node's own, in any epoch in which it holds the slot: the next write has to know it.
     fn store_own(&mut self, record: &Record) {
-        let (layout, round) = (self.ring.layout.borrow(), self.operation.round());
+        let layout = self.ring.layout.borrow();
+        let round = self.operation.round();
         let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
         let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
         let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
@@ -252,7 +263,9 @@ impl Running<'_> {
 
     /// Waits until this node knows a later step of the key's slot. Returns whether the operation continues in it.
     async fn follow_the_move(&mut self, deadline: Instant) -> bool {
-        let (mut layout, hash, epoch) = (self.ring.layout.clone(), self.key.hash(), self.operation.epoch());
+        let mut layout = self.ring.layout.clone();
+        let hash = self.key.hash();
+        let epoch = self.operation.epoch();
         let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_in_epoch(hash, epoch)));
         let has_moved = matches!(has_moved.await, Ok(Ok(_)));
         self.layout = self.ring.layout();
@@ -289,7 +302,8 @@ impl Drop for Running<'_> {
         }
         // Owners that have not answered yet still get their copies. One may refuse the offer that another has taken.
         for Asked { owner, answer, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
-            let (hints, key) = (self.ring.hints.clone(), self.key.name());
+            let hints = self.ring.hints.clone();
+            let key = self.key.name();
             self.ring.runtime.spawn(async move {
                 if !matches!(timeout(ANSWER, answer).await, Ok(Ok(RingAnswer::Stored))) {
                     hints.note(owner, &key);

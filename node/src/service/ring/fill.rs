@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::ANSWER;
 use super::service::Ring;
-use super::throttle::{LEAST, cost};
+use super::throttle::{MIN_COST, cost};
 use super::wire::{RingAnswer, RingCall};
 use crate::storage::ring::{RingStore, Versions, range_digest};
 use crate::storage::state::StateError;
@@ -49,7 +49,8 @@ pub(super) async fn run(ring: Arc<Ring>) {
         ring.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
         // Others may have deleted what a forgotten member still has.
         let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && ring.has_store();
-        let (mut fills, mut hand_offs) = (Vec::new(), Vec::new());
+        let mut fills = Vec::new();
+        let mut hand_offs = Vec::new();
         for (at, slot) in now.slots.iter().enumerate() {
             if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
                 fills.push(fill(&ring, &now, at, slot));
@@ -79,7 +80,8 @@ pub(super) async fn run(ring: Arc<Ring>) {
 
 /// Moves a few slots at a time. Returns whether all have moved.
 async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
-    let (mut moved, mut complete) = (stream::iter(moves).buffer_unordered(SLOTS), true);
+    let mut moved = stream::iter(moves).buffer_unordered(SLOTS);
+    let mut complete = true;
     while let Some(done) = moved.next().await {
         complete &= done.unwrap_or_else(|error| {
             log::warn!("a part of the ring cannot be moved: {error}");
@@ -119,7 +121,8 @@ pub(super) fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Re
 }
 
 async fn copy_from(ring: &Ring, layout: &Layout, owner: Uuid, slot: usize, epoch: u64) -> Result<bool, StateError> {
-    let (store, mut after) = (ring.store().await?, None);
+    let store = ring.store().await?;
+    let mut after = None;
     loop {
         let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot)? };
         let Ok(RingAnswer::Page { records, more }) = ring.calls.call(owner, call, PAGE_ANSWER).await else {
@@ -160,7 +163,7 @@ async fn hand_off(ring: &Ring, layout: &Layout, at: usize, slot: &Slot) -> Resul
             }
             store.settle().await?;
             let records = store.versions(range).await?;
-            ring.throttle.spend(records.len() * LEAST).await;
+            ring.throttle.spend(records.len() * MIN_COST).await;
             let given = slot.owners.iter().map(|owner| give(ring, layout, range, &records, *owner));
             if join_all(given).await.contains(&false) {
                 return Ok(false);

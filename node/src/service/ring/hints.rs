@@ -17,9 +17,9 @@ use tokio::time::sleep;
 use super::service::Ring;
 
 /// The most keys for one owner. The comparison finds the others.
-const MOST: usize = 100_000;
+const MAX_KEYS: usize = 100_000;
 /// How often this node looks whether an owner is back.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Records that are sent at once. Only a thousand requests may wait for a peer, those of clients included.
 const AT_ONCE: usize = 128;
 
@@ -32,7 +32,7 @@ impl Hints {
     pub(super) fn note(&self, owner: NodeNumber, key: &[u8]) {
         let mut hints = self.0.lock();
         let keys = hints.entry(owner).or_default();
-        if keys.len() < MOST {
+        if keys.len() < MAX_KEYS {
             keys.insert(key.to_vec());
         }
     }
@@ -52,7 +52,7 @@ impl Hints {
 /// Runs until the node stops.
 pub(super) async fn run(ring: Arc<Ring>) {
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let layout = ring.layout();
         let owners: Vec<NodeNumber> = {
             let mut hints = ring.hints.0.lock();
@@ -98,12 +98,13 @@ mod tests {
 
     #[test]
     fn hints_have_a_limit() {
-        let (hints, owner) = (Hints::default(), NodeNumber(1));
-        (0..=MOST).for_each(|key| hints.note(owner, &key.to_be_bytes()));
+        let hints = Hints::default();
+        let owner = NodeNumber(1);
+        (0..=MAX_KEYS).for_each(|key| hints.note(owner, &key.to_be_bytes()));
         let mut taken = 0;
         while let some @ 1.. = hints.take_some(owner).len() {
             taken += some;
         }
-        assert_eq!((taken, hints.take_some(NodeNumber(2)).len()), (MOST, 0));
+        assert_eq!((taken, hints.take_some(NodeNumber(2)).len()), (MAX_KEYS, 0));
     }
 }

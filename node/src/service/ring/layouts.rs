@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_ring_core::Layout;
-use muster_ring_core::recent::LONGEST_REQUEST;
+use muster_ring_core::recent::MAX_REQUEST;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -49,7 +49,7 @@ impl Layouts {
 
     fn note(&self, version: u64) {
         let mut used = self.0.lock();
-        while used.get(1).is_some_and(|(_, since)| since.elapsed() > LONGEST_REQUEST) {
+        while used.get(1).is_some_and(|(_, since)| since.elapsed() > MAX_REQUEST) {
             used.pop_front();
         }
         used.push_back((version, Instant::now()));

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_ring_core::plan::{
-    Outlook, Report, Wanted, {self},
-};
+use muster_ring_core::plan::{self, Outlook, Report, Wanted};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -17,7 +15,7 @@ use super::wire::{RingAnswer, RingCall};
 use crate::model::{Author, settings};
 
 /// How often the leader looks for dead members.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while slots move.
 const LOOK_AT_MOVES: Duration = Duration::from_millis(50);
 /// How often it asks for reports if nothing moves.
@@ -30,7 +28,8 @@ const CHANGE: Duration = Duration::from_secs(5);
 /// Runs until the node stops.
 pub(super) async fn run(ring: Arc<Ring>) {
     let mut layout = ring.layout.clone();
-    let (mut last, mut asked) = ((0, Wanted::new()), Instant::now());
+    let mut last = (0, Wanted::new());
+    let mut asked = Instant::now();
     // Whether a node has tombstones. Only then does the leader ask for `settled`, because that costs each node a sync.
     let mut has_tombstones = false;
     let mut silent = BTreeMap::new();
@@ -39,7 +38,7 @@ pub(super) async fn run(ring: Arc<Ring>) {
         tokio::select! {
             changed = layout.changed() => if changed.is_err() { return },
             () = ring.view.replicas_changed() => {}
-            () = sleep(if moves { LOOK_AT_MOVES } else { LOOK }) => {}
+            () = sleep(if moves { LOOK_AT_MOVES } else { POLL_INTERVAL }) => {}
         }
         let now = layout.borrow().clone();
         if now.version == 0 || !ring.view.leads() {

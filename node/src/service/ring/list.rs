@@ -46,8 +46,10 @@ impl Ring {
             }
             let answered = join_all(asked.into_iter().map(async |(owner, slots)| {
                 let Some(id) = layout.id(owner) else { return (owner, slots, None) };
-                let (prefix, after) = (prefix.clone(), after.clone());
-                let (version, slot_count) = (layout.version, layout.slots.len());
+                let prefix = prefix.clone();
+                let after = after.clone();
+                let version = layout.version;
+                let slot_count = layout.slots.len();
                 let call = RingCall::Keys { version, slot_count, slots: slots.clone(), prefix, after, limit };
                 match self.ask(id, call, ANSWER).await {
                     Some(RingAnswer::Keys { keys, more, moved }) => (owner, slots, Some((keys, more, moved))),

@@ -14,9 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_cluster::world::{
-    spawn_blocking, {self},
-};
+use muster_cluster::world::{self, spawn_blocking};
 use muster_ring_core::{HashRange, Layout, Member, NodeNumber, Record, Slot};
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -24,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::ANSWER;
 use super::service::Ring;
-use super::throttle::{LEAST, cost};
+use super::throttle::{MIN_COST, cost};
 use super::wire::{RingAnswer, RingCall};
 use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
@@ -123,7 +121,8 @@ impl Comparison<'_> {
             Ok(RingAnswer::Digests(None)) => return Ok(true),
             _ => return Ok(false),
         };
-        let (mut is_complete, mut received) = (true, 0);
+        let mut is_complete = true;
+        let mut received = 0;
         let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
         for (range, _) in differing {
             let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range)? };
@@ -136,7 +135,7 @@ impl Comparison<'_> {
                 }
             };
             let mut own = self.store.versions(*range).await?;
-            self.ring.throttle.spend(own.len() * LEAST).await;
+            self.ring.throttle.spend(own.len() * MIN_COST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {
                 let key = self.ring.ring_key(&key);
@@ -210,7 +209,8 @@ impl Ring {
     /// Answers [`RingCall::Versions`].
     pub(super) async fn versions(&self, range: usize, digest: u64) -> Result<RingAnswer, StateError> {
         // If the caller has another number of ranges, the two nodes compare different keys and send a few needless records.
-        let (store, range) = (self.store().await?, self.layout().range(range));
+        let store = self.store().await?;
+        let range = self.layout().range(range);
         let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
         let versions = match store.digest(range)? == digest {
             true => None,

@@ -69,7 +69,8 @@ impl Ring {
         digest: Option<u64>,
     ) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
-        let (store, key) = (self.store().await?, self.ring_key(key));
+        let store = self.store().await?;
+        let key = self.ring_key(key);
         store.load(&key).await?;
         Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
             RingAnswer::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
@@ -112,7 +113,8 @@ impl Ring {
         if self.is_full() && !record.is_deleted() {
             return Err(StateError("its disk is full".to_owned()));
         }
-        let (store, key) = (self.store().await?, self.ring_key(key));
+        let store = self.store().await?;
+        let key = self.ring_key(key);
         store.load(&key).await?;
         let offer = {
             let layout = self.layout.borrow();
@@ -138,7 +140,8 @@ impl Ring {
 
     async fn page(&self, epoch: u64, slot: usize, after: Option<Bytes>, digest: u64) -> Result<RingAnswer, StateError> {
         self.catch_up(epoch).await?;
-        let (store, layout) = (self.store().await?, self.layout());
+        let store = self.store().await?;
+        let layout = self.layout();
         if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
             return Ok(RingAnswer::Later);
         }
@@ -159,7 +162,8 @@ impl Ring {
     /// Tells the leader how far this node has come.
     async fn report(&self, settled: bool) -> Result<Report, StateError> {
         let layout = self.layout();
-        let (version, filled) = (layout.version, self.filled.lock().clone());
+        let version = layout.version;
+        let filled = self.filled.lock().clone();
         let mut report = Report { version, filled, now: clock(), ..Report::default() };
         let Some(me) = layout.number(self.me) else { return Ok(report) };
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));

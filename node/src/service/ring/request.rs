@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_ring_core::Layout;
-use muster_ring_core::recent::LONGEST_REQUEST;
+use muster_ring_core::recent::MAX_REQUEST;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -26,7 +26,8 @@ impl Ring {
     }
 
     async fn ask_owners(&self, mut request: RingRequest) -> Result<Found, RingError> {
-        let (timeout, mut now) = (request.timeout.min(LONGEST_REQUEST), Instant::now());
+        let timeout = request.timeout.min(MAX_REQUEST);
+        let mut now = Instant::now();
         let deadline = now + timeout;
         // A later try would time out, and turn a refusal into an unknown outcome.
         let last_try = deadline - timeout / 10;
@@ -84,7 +85,8 @@ impl Ring {
             return self.coordinate(request, this_try).await;
         }
         self.figures.forwarded();
-        let (is_write, timeout) = (request.change.is_some(), request.timeout);
+        let is_write = request.change.is_some();
+        let timeout = request.timeout;
         // The rest of the time is for the answer, so that a refusal does not become an unknown outcome.
         request.timeout -= timeout / 10;
         let silent = || format!("{} did not answer", self.view.name(owner));

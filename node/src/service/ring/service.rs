@@ -9,9 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::swim::MemberState;
 use muster_cluster::world;
-use muster_ring_core::plan::{
-    Outlook, Wanted, {self},
-};
+use muster_ring_core::plan::{self, Outlook, Wanted};
 use muster_ring_core::{Layout, Member, NodeNumber, Record};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -39,7 +37,7 @@ use crate::storage::ring::{Failure, RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
 /// How often the node checks whether the previous store is still in use.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The ring keyspace of this node.
 pub(crate) struct Ring {
@@ -201,7 +199,8 @@ impl Ring {
     /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A leaving node
     /// gives its slots to others first. A dead one keeps its slots while there is no other node for their third copies.
     pub(super) fn wanted(&self, dead: &BTreeSet<Uuid>) -> Wanted {
-        let (layout, roster) = (self.layout(), self.members.borrow());
+        let layout = self.layout();
+        let roster = self.members.borrow();
         let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| entry.card.knows_ring) {
             Some(entry) => entry.card.zone.clone(),
             // Gossip may not know a node that is away. Its slots stay where they are.
@@ -283,7 +282,7 @@ impl Ring {
                 }
                 Err(used) => {
                     previous = Some(used);
-                    sleep(LOOK).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }

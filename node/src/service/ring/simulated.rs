@@ -68,7 +68,9 @@ impl SimulatedRing {
         timeout: Duration,
     ) -> Result<Record, (String, bool)> {
         let change = write.map(|(seen, value)| {
-            let (id, sent_before, content_type) = (world::random(), None, None);
+            let id = world::random();
+            let sent_before = None;
+            let content_type = None;
             Change { id, sent_before, seen, value, content_type }
         });
         let key = Bytes::copy_from_slice(key.as_bytes());
@@ -100,7 +102,8 @@ impl SimulatedRing {
     /// # Errors
     /// When the disk fails.
     pub async fn lose(&self, key: &str) -> Result<(), String> {
-        let (store, key) = (self.0.store().await.map_err(|error| error.0)?, self.0.ring_key(key.as_bytes()));
+        let store = self.0.store().await.map_err(|error| error.0)?;
+        let key = self.0.ring_key(key.as_bytes());
         let layout = self.layout();
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
         let lose =

@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The minimum cost of a record, in bytes. A short record takes as much processor time as one of this size.
-pub(super) const LEAST: usize = 128;
+pub(super) const MIN_COST: usize = 128;
 /// Work may be this far ahead of the rate, because timers have steps of a millisecond.
 const BURST: Duration = Duration::from_millis(2);
 /// The longest pause. Work that takes more than a second was suspended, or waited for a disk that hangs.
-const LONGEST_REST: Duration = Duration::from_secs(1);
+const MAX_REST: Duration = Duration::from_secs(1);
 
 /// One budget for all background work of a node.
 #[derive(Debug)]
@@ -51,8 +51,9 @@ impl Throttle {
         }
         let began = Instant::now();
         let result = work();
-        let (took, mut rested) = (began.elapsed(), self.rested.lock());
-        *rested = began.max(*rested) + took + took.min(LONGEST_REST);
+        let took = began.elapsed();
+        let mut rested = self.rested.lock();
+        *rested = began.max(*rested) + took + took.min(MAX_REST);
         result
     }
 
@@ -63,7 +64,7 @@ impl Throttle {
 
 /// The bytes that a record counts for.
 pub(super) fn cost(key: &[u8], record: &Record) -> usize {
-    LEAST.max(key.len() + record.size())
+    MIN_COST.max(key.len() + record.size())
 }
 
 #[cfg(test)]
@@ -84,7 +85,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_leaves_half_of_the_time_to_requests() {
-        let (throttle, began) = (Throttle::new(1), Instant::now());
+        let throttle = Throttle::new(1);
+        let began = Instant::now();
         let work = || tokio::time::advance(Duration::from_millis(5)).now_or_never();
         join_all((0..11).map(|_| throttle.run(work))).await;
         assert_eq!(began.elapsed(), Duration::from_millis(11 * 5 + 10 * 5));

@@ -1,9 +1,7 @@
 //! Events of gossip. Most are logged, and some take away this node's right to vote.
 
 use log::{info, warn};
-use muster_cluster::swim::{
-    Event, {self},
-};
+use muster_cluster::swim::{self, Event};
 use tokio::sync::broadcast;
 
 use super::Joining;

@@ -133,7 +133,8 @@ mod tests {
 
     impl World {
         fn of(nodes: usize, expects: u32, named: usize, needs_all: bool) -> Self {
-            let (supports, seen) = (vec![None; nodes], vec![BTreeMap::new(); nodes]);
+            let supports = vec![None; nodes];
+            let seen = vec![BTreeMap::new(); nodes];
             Self { expects, named, needs_all, supports, seen, founders: BTreeSet::new() }
         }
 
@@ -178,7 +179,8 @@ mod tests {
                 let mut rng = StdRng::seed_from_u64(seed);
                 let mut world = World::of(nodes, expects, named, needs_all);
                 for _ in 0..rng.random_range(0..200) {
-                    let (node, other) = (rng.random_range(0..nodes), rng.random_range(0..nodes));
+                    let node = rng.random_range(0..nodes);
+                    let other = rng.random_range(0..nodes);
                     if node != other {
                         match rng.random_range(0..4) {
                             0 => _ = world.seen[node].remove(&id(other)),

@@ -26,7 +26,7 @@ const SEEDING: Duration = Duration::from_secs(5);
 /// How long a node waits for a peer of `--join`. Gossip takes a few round trips.
 const PEERS: Duration = Duration::from_secs(2);
 /// How often a node looks again whether the nodes that it waits for are there.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before another try to write to a full disk.
 const ROOM: Duration = Duration::from_millis(500);
 
@@ -51,7 +51,8 @@ impl Joining {
         let Some(discovery) = &self.context.discovery else { return self.without_registry(claimed, was_member).await };
         let joins = was_member || !self.context.flags.join.is_empty();
         // A leader may admit this node before the registries have chosen a founder.
-        let (mut joined, mut roster) = (self.storage.follow_cluster_id(), self.gossip.members.clone());
+        let mut joined = self.storage.follow_cluster_id();
+        let mut roster = self.gossip.members.clone();
         let founder = async {
             // The cluster may be older than the registries. Gossip finds its members in a moment.
             if joins && timeout(PEERS, roster.wait_for(|roster| lives(roster, None))).await.is_ok() {
@@ -115,7 +116,8 @@ impl Joining {
 
     /// Returns once the others have agreed that this node founds the cluster.
     async fn chosen_as_founder(&self) -> Result<(), StartError> {
-        let (me, flags) = (self.gossip.cluster.id(), &self.context.flags);
+        let me = self.gossip.cluster.id();
+        let flags = &self.context.flags;
         let mut supports = self.context.with_identity(|identity| identity.supports()).await;
         let mut members = self.gossip.members.clone();
         let mut named = vec![None; flags.join.len()];
@@ -154,7 +156,7 @@ impl Joining {
                     Next::Wait => self.wait_for(electorate.waits_for(&flags.join)),
                 }
             }
-            let _: Result<_, _> = timeout(LOOK, members.changed()).await;
+            let _: Result<_, _> = timeout(POLL_INTERVAL, members.changed()).await;
         }
     }
 
@@ -294,7 +296,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_live_members_is_deserted() {
-        let (one, other) = (Uuid::from_u128(7), Uuid::from_u128(8));
+        let one = Uuid::from_u128(7);
+        let other = Uuid::from_u128(8);
         let (says, mut seen) = watch::channel(roster(one, MemberState::Alive));
         let waited = timeout(Duration::from_secs(60), deserted(&mut seen, Some(one))).await;
         assert!(waited.is_err(), "one member is alive");

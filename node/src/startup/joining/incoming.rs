@@ -9,9 +9,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::peers::PeerStream;
-use crate::peers::greeting::{
-    Welcome, {self},
-};
+use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
 use crate::raft::Replication;
 use crate::service::ring::{RING_STREAM, Ring};
@@ -27,7 +25,9 @@ pub(super) async fn accept(
     let mut limits = ConnectionLimits::default();
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
-        let (storage, replication, ring) = (storage.clone(), replication.clone(), ring.clone());
+        let storage = storage.clone();
+        let replication = replication.clone();
+        let ring = ring.clone();
         let serving = tokio::spawn(async move {
             if let Err(error) = serve(&storage, &replication, &ring, from, kind, stream).await {
                 debug!("a stream of kind {kind} from {from} ended: {error}");

@@ -156,7 +156,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn members_that_could_not_be_written_are_written_later() {
         let (seen, views) = watch::channel(vec!["a".to_owned()]);
-        let (tries, full) = (RefCell::new(Vec::new()), RefCell::new(true));
+        let tries = RefCell::new(Vec::new());
+        let full = RefCell::new(true);
         let keep = async |peers: Vec<String>| {
             tries.borrow_mut().push((peers.join(","), *full.borrow()));
             if *full.borrow() { Err("no room") } else { Ok(()) }

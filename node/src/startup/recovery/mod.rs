@@ -32,9 +32,7 @@ use uuid::Uuid;
 use crate::flags::Recover;
 use crate::members::identity::{Identity, IdentityError};
 use crate::members::set_aside;
-use crate::raft::offline::{
-    Found, {self},
-};
+use crate::raft::offline::{self, Found};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
 /// How long a connection to another member may take. A running machine accepts it at once.

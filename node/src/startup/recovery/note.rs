@@ -1,9 +1,7 @@
 //! The note of a recovery. It is written before anything changes, and removed when all changes are on the disk. After a
 //! crash it says how to continue.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
@@ -114,7 +112,11 @@ pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
 pub(super) fn a_file() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let [from, to, node] = [1, 2, 3].map(Uuid::from_u128);
-    let (name, term, index, revision, began) = ("näme \"1\"".to_owned(), 7, u64::MAX, 500, 1_700_000_000);
+    let name = "näme \"1\"".to_owned();
+    let term = 7;
+    let index = u64::MAX;
+    let revision = 500;
+    let began = 1_700_000_000;
     let note = Note { version: VERSION, from, to, node, name, term, index, revision, began };
     note.write(dir.path()).unwrap();
     fs::read(dir.path().join(FILE)).unwrap()

@@ -11,9 +11,7 @@
 //! Numbers are little-endian. An offset counts from its element.
 
 use std::collections::HashSet;
-use std::io::{
-    Read, Seek, SeekFrom, {self},
-};
+use std::io::{self, Read, Seek, SeekFrom};
 
 use bytes::Bytes;
 
@@ -54,7 +52,8 @@ impl<F: Read + Seek> Bolt<F> {
     }
 
     fn walk(&mut self, bucket: &Bytes, visit: &mut impl FnMut(Bytes, Bytes) -> io::Result<()>) -> io::Result<()> {
-        let (mut open, mut seen) = (vec![number(bucket, 0, 8)?], HashSet::new());
+        let mut open = vec![number(bucket, 0, 8)?];
+        let mut seen = HashSet::new();
         while let Some(id) = open.pop() {
             // A damaged file may have a cycle.
             seen.insert(id).then_some(()).ok_or_else(damaged)?;
@@ -65,7 +64,9 @@ impl<F: Read + Seek> Bolt<F> {
                 2 => {
                     for at in elements {
                         let field = |nth: usize| number(&page, at + 4 * nth, 4).map(|number| number as usize);
-                        let (start, key, value) = (at + field(1)?, field(2)?, field(3)?);
+                        let start = at + field(1)?;
+                        let key = field(2)?;
+                        let value = field(3)?;
                         visit(part(&page, start, key)?, part(&page, start + key, value)?)?;
                     }
                 }

@@ -8,9 +8,7 @@
 //! | `auth` | `authEnabled` | 1 or 0 |
 
 use std::collections::HashSet;
-use std::io::{
-    Read, Seek, {self},
-};
+use std::io::{self, Read, Seek};
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
@@ -57,7 +55,8 @@ pub(super) fn items(
     let mut too_long = HashSet::new();
     file.each("key", |place, value| {
         let kv: KeyValue = decode(value)?;
-        let (key, is_delete) = (kv.key.clone(), place.len() > 17);
+        let key = kv.key.clone();
+        let is_delete = place.len() > 17;
         // An old version may have a lease that has ended. A later change replaces that version.
         let found =
             Some(versioned(kv)).filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));

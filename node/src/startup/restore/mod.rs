@@ -11,12 +11,8 @@ mod etcd;
 #[cfg(test)]
 pub(crate) mod fuzz;
 
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    BufReader, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, BufReader};
 use std::path::Path;
 
 use muster_api::key::MAX_STORED_KEY;
@@ -28,14 +24,10 @@ use crate::flags::Flags;
 use crate::members::identity::Identity;
 use crate::model::backup::Item;
 use crate::model::settings;
-use crate::raft::offline::{
-    Continuation, SKIPPED_REVISIONS, {self},
-};
+use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
 use crate::service::backup::Head;
 use crate::storage::state::StateError;
-use crate::storage::{
-    Position, Storage, StorageOptions, {self},
-};
+use crate::storage::{self, Position, Storage, StorageOptions};
 
 /// How the data in a data dir of etcd gets into Muster. Only etcd can replay its log, so it has to run once more.
 pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data dir, because the last writes may be only in its log. Then \
@@ -75,7 +67,8 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 /// # Errors
 /// When the file is damaged, the data dir is not empty, or the disk fails.
 pub fn run(file: &Path, flags: &Flags) -> Result<String, RestoreError> {
-    let (dir, path) = (&flags.data_dir, file.display());
+    let dir = &flags.data_dir;
+    let path = file.display();
     let (head, source) =
         open(file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
     prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
@@ -144,7 +137,8 @@ fn prepare(dir: &Path) -> io::Result<()> {
 }
 
 fn load(head: &Head, source: Source, revision: u64, flags: &Flags) -> Result<(), Box<dyn std::error::Error>> {
-    let (dir, now) = (&flags.data_dir, world::wall_clock());
+    let dir = &flags.data_dir;
+    let now = world::wall_clock();
     let storage = Storage::open(dir, &StorageOptions::default())?;
     let node = Identity::open(dir, false)?.id();
     storage.state().load((LOADED, head.revision, now.as_millis() as u64), |add| {

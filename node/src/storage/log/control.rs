@@ -111,7 +111,8 @@ impl Control {
             vote: Some(vote.content.clone()).filter(|vote| !vote.is_empty()),
             marks: postcard::from_bytes(&marks.content).map_err(|_| damaged(path, "the marks", 2 * SLOT))?,
         };
-        let (vote_sequence, marks_sequence) = (vote.sequence, marks.sequence);
+        let vote_sequence = vote.sequence;
+        let marks_sequence = marks.sequence;
         Ok((Self { file, vote_sequence, marks_sequence, found: vec![vote, marks] }, contents))
     }
 

@@ -1,9 +1,7 @@
 //! A file of the log, with faults that tests can inject.
 
 use std::fs::{File, OpenOptions};
-use std::io::{
-    ErrorKind, {self},
-};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 #[cfg(test)]

@@ -2,9 +2,7 @@
 
 use super::super::Position;
 use super::control::{CONTENT, HEADER, Marks, Slot, encode, parse};
-use super::record::{
-    Brand, Head, Kind, {self},
-};
+use super::record::{self, Brand, Head, Kind};
 use super::segment::{Found, Header, checksum};
 use super::{u32_at, u64_at};
 use crate::fuzz::same_again;

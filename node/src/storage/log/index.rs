@@ -176,7 +176,8 @@ impl Index {
         let mut left = limit;
         for segment in &self.segments {
             let past = segment.first + segment.offsets.len() as u64;
-            let (start, stop) = (from.max(segment.first), to.min(past));
+            let start = from.max(segment.first);
+            let stop = to.min(past);
             if start >= stop {
                 continue;
             }

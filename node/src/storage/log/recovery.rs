@@ -21,12 +21,8 @@ use super::super::{OpenError, Position};
 use super::control::Marks;
 use super::file::{LogFile, is_no_space};
 use super::index::Index;
-use super::record::{
-    ALIGN, Brand, Kind, {self},
-};
-use super::segment::{
-    Found, Header, START, {self},
-};
+use super::record::{self, ALIGN, Brand, Kind};
+use super::segment::{self, Found, Header, START};
 
 /// The content of the directory.
 #[derive(Debug)]
@@ -130,7 +126,9 @@ fn scan(candidate: &Candidate, next: Option<(u64, u32)>, marks: &Marks, index: &
     // One segment at a time is in memory, 16 MiB by default.
     let bytes = file.read_at(0, header.size as usize).map_err(|error| OpenError::io("read", path, error))?;
     index.add_segment(file.clone(), header.brand, header.size, START);
-    let (mut at, mut chain, mut synced) = (START as usize, *checksum, START as usize);
+    let mut at = START as usize;
+    let mut chain = *checksum;
+    let mut synced = START as usize;
     while let Some(parsed) = bytes.get(at..).and_then(|rest| record::parse(rest, header.brand)) {
         if parsed.head.previous != chain {
             break;
@@ -275,7 +273,8 @@ mod tests {
     fn only_the_header_and_unproven_records_are_written_again() {
         let dir = tempfile::tempdir().unwrap();
         let bytes: Vec<u8> = (0..4 << 20).map(|at: usize| (at % 251) as u8 + 1).collect();
-        let (start, long) = (START as usize, (3 << 20) + 5);
+        let start = START as usize;
+        let long = (3 << 20) + 5;
         for (number, records) in [start..start, 5_000..5_008, 5_000..long].into_iter().enumerate() {
             let file = LogFile::create(&dir.path().join(number.to_string())).unwrap();
             file.zero(0, bytes.len() as u64).unwrap();

@@ -8,9 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_cluster::world;
-use muster_cluster::world::disk::{
-    Journal, {self},
-};
+use muster_cluster::world::disk::{self, Journal};
 
 use super::Shared;
 use super::spares::Spares;

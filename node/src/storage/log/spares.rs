@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::driver::{
-    free_bytes, {self},
-};
+use super::driver::{self, free_bytes};
 use super::file::{LogFile, sync_dir};
 use crate::storage::disk::{DiskMonitor, DiskSpace};
 
@@ -208,7 +206,8 @@ impl Spares {
     pub(super) fn measure(&self) {
         let free = free_bytes(&self.dir);
         let pool = self.pool.lock();
-        let (segment, write_failed) = (if pool.ready.is_empty() { self.size } else { 0 }, pool.blocked);
+        let segment = if pool.ready.is_empty() { self.size } else { 0 };
+        let write_failed = pool.blocked;
         drop(pool);
         self.disk.update(|measured| {
             (measured.free, measured.segment, measured.write_failed) = (free, segment, write_failed);

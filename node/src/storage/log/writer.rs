@@ -14,9 +14,7 @@ use super::super::Position;
 use super::control::{Control, Marks};
 use super::file::{LogFile, is_no_space};
 use super::index::Extent;
-use super::record::{
-    Brand, Head, Kind, SALT_BITS, {self},
-};
+use super::record::{self, Brand, Head, Kind, SALT_BITS};
 use super::segment::{Header, START};
 use super::{Callback, LogError, Record, Shared, State};
 

@@ -105,7 +105,8 @@ impl Shared {
     /// Applies the entries that the engine lacks after a crash, and notes the writes of all entries as recent.
     pub(super) fn replay(&self) -> Result<(), StateError> {
         let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
-        let (applied, bounds) = (applied(&self.generation)?.position, self.log.bounds());
+        let applied = applied(&self.generation)?.position;
+        let bounds = self.log.bounds();
         let damaged = |what| StateError(format!("{}: {what}", self.dir.join("log").display()));
         if !(after(bounds.purged)..=after(bounds.last)).contains(&after(applied)) {
             return Err(damaged("the log does not continue the state"));

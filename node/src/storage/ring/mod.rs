@@ -30,7 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use muster_cluster::world::spawn_blocking;
-use muster_ring_core::layout::LEAST_RANGES;
+use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -54,7 +54,7 @@ use crate::storage::disk_reads::{DiskReads, OnDisk};
 /// Tombstones that are removed together.
 const TOGETHER: usize = 1024;
 /// 64 MiB: if more than this waits for the disk, further merges are refused.
-const MOST_WAITING: usize = 64 << 20;
+const MAX_WAITING: usize = 64 << 20;
 /// A read of the tables fails after 2 s, so that `/metrics` and lists answer while the disk hangs.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -179,7 +179,7 @@ impl RingStore {
                 next: 0,
                 batch: Batch::default(),
                 records: HashMap::new(),
-                digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; LEAST_RANGES],
+                digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
                 discards: 0,
                 recent: Recent::new(Duration::ZERO),
             }),
@@ -267,7 +267,8 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub fn recall(&self, key: &RingKey, attempt: Attempt, votes: bool) -> Result<(Record, Recall), StateError> {
-        let (mut waiting, now) = (self.shared.waiting.lock(), self.shared.recalls_since.elapsed());
+        let mut waiting = self.shared.waiting.lock();
+        let now = self.shared.recalls_since.elapsed();
         let record = self.shared.latest(&waiting, key)?;
         Ok((record, if votes { waiting.recent.vote(attempt, now) } else { waiting.recent.recall(attempt, now) }))
     }
@@ -307,10 +308,11 @@ impl RingStore {
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
         }
-        if waiting.batch.bytes > MOST_WAITING {
-            return Err(StateError(format!("{} MiB of the ring wait for the disk", MOST_WAITING >> 20)));
+        if waiting.batch.bytes > MAX_WAITING {
+            return Err(StateError(format!("{} MiB of the ring wait for the disk", MAX_WAITING >> 20)));
         }
-        let (before, was_present) = (key.digest(&own), own.is_present());
+        let before = key.digest(&own);
+        let was_present = own.is_present();
         own.merge(record);
         own.forget_deletes(self.shared.horizon.load(Ordering::Relaxed));
         let after = key.digest(&own);

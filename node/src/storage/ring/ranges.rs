@@ -82,9 +82,11 @@ impl RingStore {
     ) -> Result<(Vec<(RingKey, Record)>, bool), StateError> {
         let (start, end) = key_rows(hashes);
         let start = after.map_or(Bound::Included(start), |key| Bound::Excluded(key.0.to_vec()));
-        let (shared, snapshot) = (self.shared.clone(), self.shared.generation.engine()?.snapshot());
+        let shared = self.shared.clone();
+        let snapshot = self.shared.generation.engine()?.snapshot();
         let scan = move || {
-            let (mut records, mut bytes) = (Vec::new(), 0);
+            let mut records = Vec::new();
+            let mut bytes = 0;
             for row in snapshot.range((start.as_ref().map(Vec::as_slice), Bound::Excluded(&end[..]))) {
                 let (key, value) = row?;
                 if bytes > limit {
@@ -167,7 +169,8 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub async fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
-        let (shared, frozen) = (self.shared.clone(), self.shared.freeze(&self.shared.waiting.lock(), range)?);
+        let shared = self.shared.clone();
+        let frozen = self.shared.freeze(&self.shared.waiting.lock(), range)?;
         self.scanner.run(move || shared.versions(frozen)).await
     }
 }

@@ -55,7 +55,8 @@ async fn deletes_are_forgotten_behind_the_horizon() {
 #[tokio::test]
 async fn an_offer_is_taken_once_and_only_if_it_misses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, key) = (open(dir.path()), RingKey::new(1, b"k"));
+    let store = open(dir.path());
+    let key = RingKey::new(1, b"k");
     let attempt = |write| Attempt { write, number: 0, age: Duration::ZERO };
     let takes = async |record: &Record, id| match store.offer(key.clone(), record, attempt(id)).unwrap() {
         Offer::Taken(merging) => merging.await.is_ok(),

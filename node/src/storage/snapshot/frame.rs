@@ -134,7 +134,8 @@ pub(super) fn rows(mut content: &[u8]) -> impl Iterator<Item = Result<(&[u8], &[
         }
         let mut next = || {
             let lengths = content.get(..8)?;
-            let (key, value) = (u32_at(lengths, 0) as usize, u32_at(lengths, 4) as usize);
+            let key = u32_at(lengths, 0) as usize;
+            let value = u32_at(lengths, 4) as usize;
             let row = content[8..].get(..key.checked_add(value)?)?;
             content = &content[8 + row.len()..];
             Some(row.split_at(key))

@@ -1,8 +1,6 @@
 //! Fuzz entry points for snapshots; see `crate::fuzz`.
 
-use super::frame::{
-    Frame, {self},
-};
+use super::frame::{self, Frame};
 
 /// One frame of a snapshot that a leader sends.
 pub(crate) fn snapshot(bytes: &[u8]) {

@@ -193,7 +193,8 @@ impl SnapshotReader {
         let Some((events, next)) = self.history.as_mut().filter(|(events, next)| next.address < events.end()) else {
             return Ok(None);
         };
-        let (start, bytes) = (*next, events.read(next.address, FRAME)?.ok_or_else(incomplete)?);
+        let start = *next;
+        let bytes = events.read(next.address, FRAME)?.ok_or_else(incomplete)?;
         let last = records(&bytes, start.address).last().flatten().ok_or_else(incomplete)?;
         *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
         self.bytes += bytes.len() as u64;

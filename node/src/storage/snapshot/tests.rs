@@ -65,8 +65,10 @@ fn eventually(what: &str, holds: impl Fn() -> bool) {
 
 #[test]
 fn a_received_snapshot_replaces_the_state() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 7, 5000);
     fill(&receiver, 1, 10);
     let sent = frames(&sender);
@@ -87,8 +89,10 @@ fn a_received_snapshot_replaces_the_state() {
 
 #[test]
 fn a_view_does_not_change_while_it_is_sent() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 0, 3000);
     let before = contents(&sender);
     let mut reader = sender.view().unwrap().reader().unwrap();
@@ -107,8 +111,10 @@ fn a_view_does_not_change_while_it_is_sent() {
 
 #[test]
 fn readers_of_the_old_state_finish_on_it() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 5, 10);
     fill(&receiver, 1, 2000);
     let mut old = receiver.view().unwrap().reader().unwrap();
@@ -125,11 +131,14 @@ fn readers_of_the_old_state_finish_on_it() {
 
 #[test]
 fn damaged_or_missing_frames_are_refused() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 7, 3000);
     fill(&receiver, 1, 10);
-    let (good, before) = (frames(&sender), contents(&receiver));
+    let good = frames(&sender);
+    let before = contents(&receiver);
     let last = good.len() - 1;
     let mut flipped = good.clone();
     let mut bytes = flipped[1].to_vec();
@@ -154,7 +163,8 @@ fn damaged_or_missing_frames_are_refused() {
 
 #[test]
 fn a_crash_while_receiving_leaves_the_old_state() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let sender = open(&from);
     fill(&sender, 7, 3000);
     let before = {
@@ -172,8 +182,10 @@ fn a_crash_while_receiving_leaves_the_old_state() {
 
 #[test]
 fn a_snapshot_leaves_space_for_the_state_in_use() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 7, 10);
     let mut writer = receiver.receive_snapshot().unwrap();
     // No disk has that much.
@@ -184,11 +196,14 @@ fn a_snapshot_leaves_space_for_the_state_in_use() {
 
 #[test]
 fn an_install_without_space_marks_the_engine_in_use() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (sender, receiver) = (open(&from), open(&to));
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
+    let sender = open(&from);
+    let receiver = open(&to);
     fill(&sender, 7, 100);
     fill(&receiver, 1, 10);
-    let (staged, before) = (receive(&receiver, &frames(&sender)).unwrap(), contents(&receiver));
+    let staged = receive(&receiver, &frames(&sender)).unwrap();
+    let before = contents(&receiver);
     // Writes there find a full disk.
     std::os::unix::fs::symlink("/dev/full", to.path().join("current.new")).unwrap();
     receiver.install(staged).unwrap_err();

@@ -41,14 +41,14 @@ use crate::storage::Position;
 const BLOCKS_SHARE: u64 = 8;
 
 /// 2 MiB, the smallest memtable. A node with little data keeps little memory.
-const SMALLEST: u64 = 2 << 20;
+const MIN_MEMTABLE: u64 = 2 << 20;
 
 /// A memtable has a sixteenth of the size of all tables, so that a merge does not rewrite much more than it adds.
 const TABLES_SHARE: u64 = 16;
 
 /// A memtable takes a quarter of the cache at most, and never more than 32 MiB. That bounds a merge.
 const CACHE_SHARE: u64 = 4;
-const LARGEST: u64 = TABLE / 2;
+const MAX_MEMTABLE: u64 = TABLE / 2;
 
 /// Memtables that are merged into deeper levels together. With 8, a node that overwrote 400 MB wrote 7.1 bytes for each
 /// byte of a client; with 16, 4.6. More would slow reads down.
@@ -62,7 +62,7 @@ const TABLE: u64 = 64 << 20;
 
 /// 3 GiB, the largest merge: level 0, with [`RUNS`] memtables of up to twice the size, and the level below, which may
 /// grow to [`TOGETHER`] tables.
-pub(super) const MERGE: u64 = 2 * RUNS as u64 * LARGEST + TOGETHER as u64 * TABLE;
+pub(super) const MERGE: u64 = 2 * RUNS as u64 * MAX_MEMTABLE + TOGETHER as u64 * TABLE;
 
 /// Tables that stay open. This suffices for gigabytes.
 const FILES: usize = 128;
@@ -117,7 +117,8 @@ struct Status {
 impl Status {
     /// A memtable has its share of all data, within limits.
     fn is_full(&self, cache_bytes: u64, times: u64) -> bool {
-        let limit = (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(SMALLEST, LARGEST);
+        let limit =
+            (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
         self.view.memtable.bytes >= times * limit
     }
 
@@ -134,7 +135,8 @@ impl Status {
 impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
-        let (numbers, pace) = (SequenceNumberCounter::default(), Pace::new(dir.join("tables")));
+        let numbers = SequenceNumberCounter::default();
+        let pace = Pace::new(dir.join("tables"));
         let events = Arc::new(EventLog::new(dir.join("history")));
         // Merged and ingested tables split their index and filter into blocks of 4 KiB. A whole filter can exceed the
         // cache, and each lookup would then read it again.
@@ -241,7 +243,8 @@ impl Engine {
             status.view.memtable.insert(row, value.clone());
         }
         status.committed = Mark { batches: status.committed.batches + 1, position };
-        let (is_full, is_flushing) = (status.is_full(shared.cache_bytes, 1), !status.view.sealed.rows.is_empty());
+        let is_full = status.is_full(shared.cache_bytes, 1);
+        let is_flushing = !status.view.sealed.rows.is_empty();
         shared.pace.hurry.store(is_full && is_flushing || status.view.tables.runs > RUNS * 3 / 4, Relaxed);
         // The thread that flushes looks again by itself when it is done.
         if is_full && !is_flushing {
@@ -315,7 +318,8 @@ impl Engine {
     ) -> Result<(), StateError> {
         let shared = &self.shared;
         let error = |error| shared.error(&error);
-        let (mut ingestion, mut steps) = (shared.tree.ingestion().map_err(error)?, shared.pace.steps());
+        let mut ingestion = shared.tree.ingestion().map_err(error)?;
+        let mut steps = shared.pace.steps();
         // This engine has no writers yet that a rest could help.
         shared.pace.hurry.store(true, Relaxed);
         fill(&mut |row, value| {
@@ -382,7 +386,8 @@ impl Shared {
             (status.view.sealed.rows.clone(), status.committed)
         };
         self.events.sync()?;
-        let (number, mut steps) = (self.numbers.next(), self.pace.steps());
+        let number = self.numbers.next();
+        let mut steps = self.pace.steps();
         let rows = rows.iter().map(|(row, value)| {
             steps.wrote(row.len() + value.as_ref().map_or(0, Bytes::len))?;
             Ok(match value {

@@ -14,12 +14,8 @@
 //! - A compaction deletes whole segments.
 
 use std::collections::VecDeque;
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    ErrorKind, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -331,7 +327,8 @@ impl Place {
             Self::Memory(records) => return Ok(Some(records.slice(..whole(&records, wanted)))),
             Self::File(segment, end) => (segment, end),
         };
-        let (offset, left) = (address - segment.start.address, (end - address) as usize);
+        let offset = address - segment.start.address;
+        let left = (end - address) as usize;
         let read = |length: usize| {
             let mut bytes = vec![0; length.min(left)];
             let read = File::open(&segment.path).and_then(|file| file.read_exact_at(&mut bytes, offset));

@@ -204,7 +204,7 @@ enum Fate {
 }
 
 /// Opens the state, reads everything, applies the rest, and reads again. Panics on a wrong answer.
-fn judge(dir: &Path, model: &[Said]) -> Fate {
+fn check(dir: &Path, model: &[Said]) -> Fate {
     let named = |error: &str| assert!(error.contains(&dir.display().to_string()) && !error.contains('\n'), "{error}");
     let state = match State::open(dir, 0) {
         Ok(state) => state,
@@ -239,7 +239,8 @@ fn flip_all(name: &str, build: impl Fn(&Path)) {
     let good = files(dir.path());
     let seed = told("MUSTER_FLIPS_SEED", rand::random());
     let mut chance = StdRng::seed_from_u64(seed);
-    let (mut fates, mut wrong) = (BTreeMap::<Fate, usize>::new(), Vec::new());
+    let mut fates = BTreeMap::<Fate, usize>::new();
+    let mut wrong = Vec::new();
     for (path, bytes) in &good {
         let bits = bytes.len() * 8;
         let many = usize::try_from(told("MUSTER_FLIPS", FEW as u64)).unwrap().min(bits);
@@ -248,7 +249,7 @@ fn flip_all(name: &str, build: impl Fn(&Path)) {
             let dir = tempfile::tempdir().unwrap();
             write_all(dir.path(), &good);
             fs::write(dir.path().join(path), turned(bytes, bit)).unwrap();
-            let fate = catch_unwind(AssertUnwindSafe(|| judge(dir.path(), &model)));
+            let fate = catch_unwind(AssertUnwindSafe(|| check(dir.path(), &model)));
             let Ok(fate) = fate else {
                 wrong.push(format!("bit {bit} of {}", path.display()));
                 continue;
@@ -287,7 +288,8 @@ fn a_bit_that_flips_in_use_never_gives_a_wrong_answer() {
     let seed = told("MUSTER_FLIPS_SEED", rand::random());
     let mut chance = StdRng::seed_from_u64(seed);
     let tables: Vec<_> = good.iter().filter(|(path, _)| path.iter().any(|part| part == "tables")).collect();
-    let (mut refused, mut same) = (0, 0);
+    let mut refused = 0;
+    let mut same = 0;
     for round in 0..told("MUSTER_FLIPS", 8 * FEW as u64) {
         let dir = tempfile::tempdir().unwrap();
         write_all(dir.path(), &good);

@@ -9,9 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::generation::Generation;
 use super::intact::{check, check_list};
 use super::record::{Record, records};
-use super::rows::{
-    Applied, Head, Part, {self},
-};
+use super::rows::{self, Applied, Head, Part};
 use super::tests::{entry, open, put};
 use crate::fuzz::same_again;
 use crate::model::Outcome;

@@ -40,7 +40,8 @@ struct Level {
 /// start, each tombstone counts as an average row.
 fn is_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
     let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
-    let (bytes, tombstones) = (sum(|level| level.bytes), sum(|level| level.tombstones));
+    let bytes = sum(|level| level.bytes);
+    let tombstones = sum(|level| level.tombstones);
     let values = sum(|level| level.rows).saturating_sub(tombstones).max(1);
     let garbage = replaced.max(tombstones.saturating_mul(bytes / values)).min(bytes);
     garbage >= WORTH_A_MERGE && (is_full || garbage >= bytes / 4)

@@ -11,9 +11,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
-use std::panic::{
-    AssertUnwindSafe, catch_unwind, {self},
-};
+use std::panic::{self, AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -192,7 +190,8 @@ fn adopt_tables(state_dir: &Path, number: u64) -> Result<u64, OpenError> {
     if !exists(&old.join("keyspaces"))? {
         return Ok(number);
     }
-    let (tables, next) = (old.join(OLD_TABLES), state_dir.join((number + 1).to_string()));
+    let tables = old.join(OLD_TABLES);
+    let next = state_dir.join((number + 1).to_string());
     let adopt = || {
         // If they are gone, an earlier start was interrupted after the rename.
         if tables.try_exists()? {

@@ -87,8 +87,10 @@ impl State {
     ///
     /// Events before the floor are returned as long as this node has them.
     pub fn events(&self, keys: &Keys, from: Bookmark) -> Result<Piece, ReadError> {
-        let (progress, generation) = (*self.progress.borrow(), self.generation());
-        let (history, log) = (progress.history.unwrap_or_default(), generation.engine()?.events());
+        let progress = *self.progress.borrow();
+        let generation = self.generation();
+        let history = progress.history.unwrap_or_default();
+        let log = generation.engine()?.events();
         let mut piece = Piece { from, to: from, events: Vec::new(), bytes: 0 };
         if from.at.revision > progress.revision {
             return Ok(piece);
@@ -141,7 +143,8 @@ impl State {
     /// If the history exceeds its limit by more than `slack`: the revision from which to keep it. That leaves an eighth
     /// of the limit free, because each cut costs a flush.
     fn too_old(&self, slack: u64) -> Option<u64> {
-        let (generation, limit) = (self.generation(), self.history_limit.load(Ordering::Relaxed));
+        let generation = self.generation();
+        let limit = self.history_limit.load(Ordering::Relaxed);
         let events = generation.engine().ok()?.events();
         (events.bytes() > limit.saturating_add(slack)).then(|| events.revision_keeping(limit - limit / 8)).flatten()
     }
@@ -154,7 +157,8 @@ impl State {
 
     /// Whether it is time for [`Self::delete_history`].
     pub fn has_old_history(&self, earlier: &Progress) -> bool {
-        let (generation, oldest) = (self.generation(), self.oldest_needed(earlier));
+        let generation = self.generation();
+        let oldest = self.oldest_needed(earlier);
         let Some(engine) = generation.engine().ok().filter(|engine| !engine.ran_out()) else { return false };
         // Only a file is worth a flush.
         let events = engine.events();
@@ -167,7 +171,8 @@ impl State {
     /// none that came after `earlier`. Blocks.
     pub fn delete_history(&self, earlier: &Progress) -> Result<(), StateError> {
         let mut applier = self.applier()?;
-        let (generation, by_size) = (self.generation(), self.too_old(0).map(|first| first.min(earlier.revision + 1)));
+        let generation = self.generation();
+        let by_size = self.too_old(0).map(|first| first.min(earlier.revision + 1));
         if let Some(revision) = by_size {
             applier.ahead = true;
             let mut batch = Applier::new(self, &generation, &mut applier);

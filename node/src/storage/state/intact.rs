@@ -6,9 +6,7 @@
 //!   checksum. With one flipped bit that is 80 GiB, and the process ends.
 
 use std::fs::File;
-use std::io::{
-    ErrorKind, {self},
-};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -62,7 +60,8 @@ pub(super) fn check_list(engine: &Path) -> Result<(), OpenError> {
 fn check_contents(path: &Path) -> io::Result<Result<(), OpenError>> {
     let file = File::open(path)?;
     let Some(end) = file.metadata()?.len().checked_sub(TABLE_END as u64) else { return Ok(Ok(())) };
-    let (mut trailer, mut head) = ([0; TABLE_END], [0; CONTENTS_HEAD]);
+    let mut trailer = [0; TABLE_END];
+    let mut head = [0; CONTENTS_HEAD];
     file.read_exact_at(&mut trailer, end)?;
     let [b'S', b'F', b'A', b'!', 1, 0, rest @ ..] = trailer else { return Ok(Ok(())) };
     let begin = rest[16..].first_chunk().map_or(end, |begin| u64::from_le_bytes(*begin));

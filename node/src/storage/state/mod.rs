@@ -320,7 +320,8 @@ impl State {
         (position, revision, stamp_ms): (Position, u64, u64),
         items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
-        let (mut applier, generation) = (self.applier()?, self.generation());
+        let mut applier = self.applier()?;
+        let generation = self.generation();
         applier.applied = Applied { revision, stamp_ms, ..Applied::at(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
         items(&mut |item| batch.load(item))?;

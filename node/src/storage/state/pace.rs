@@ -7,9 +7,7 @@
 //! The log's syncs wait for all that the disk has to write. A whole table of 64 MiB would hold them up for hundreds of
 //! milliseconds. On a busy disk a step takes longer, and so does the rest after it.
 
-use std::io::{
-    ErrorKind, {self},
-};
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -26,7 +24,7 @@ const STEP: usize = 512 << 10;
 const HURRIED_STEP: usize = 2 << 20;
 
 /// A disk that takes longer hangs.
-const LONGEST_REST: Duration = Duration::from_secs(1);
+const MAX_REST: Duration = Duration::from_secs(1);
 
 /// The state that all flushes and merges of an engine share.
 #[derive(Debug)]
@@ -84,7 +82,7 @@ impl Steps {
         if self.bytes >= step && cfg!(not(simulated)) {
             self.pace.sync(self.since)?;
             if !hurries {
-                std::thread::sleep(self.began.elapsed().min(LONGEST_REST));
+                std::thread::sleep(self.began.elapsed().min(MAX_REST));
             }
             *self = self.pace.steps();
         }

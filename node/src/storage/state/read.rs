@@ -7,9 +7,7 @@ use muster_ring_core::Layout;
 use serde::de::DeserializeOwned;
 
 use super::generation::Generation;
-use super::rows::{
-    APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS, {self},
-};
+use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
 use super::{Snapshot, StateError};
 use crate::model::LeaseId;
 use crate::model::lessor::Lessor;

@@ -10,9 +10,7 @@
 //!
 //! So a read at an old revision takes one step for each change of the key since then.
 
-use std::ops::ControlFlow::{
-    Break, Continue, {self},
-};
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,13 +20,12 @@ use super::engine::Snapshot;
 use super::generation::Generation;
 use super::read::ClusterRows;
 use super::record::Record;
-use super::rows::{
-    APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, {self},
-};
+use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased};
 use super::{Hold, StateError, read};
 use crate::model::backup::Item;
 use crate::model::{
-    Compare, Keys, LeaseId, Page, PageQuery, Ran, ReadError, Rejection, Step, StepResult, Txn, TxnResult, Versioned,
+    Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult,
+    Versioned,
 };
 
 /// 2 KiB hold most events, and a longer one is read again.
@@ -132,8 +129,11 @@ impl Reader {
     /// The changes of a key up to a revision, newest first: about a page of bytes, and at most `limit`. The last one may
     /// be older than the history. Also returns whether the history has older ones.
     pub fn versions(&self, key: &[u8], revision: Option<u64>, limit: usize) -> Result<(Vec<Version>, bool), ReadError> {
-        let (latest, history) = (self.checked(revision)?, self.history());
-        let (mut versions, mut bytes, mut more) = (Vec::new(), 0, false);
+        let latest = self.checked(revision)?;
+        let history = self.history();
+        let mut versions = Vec::new();
+        let mut bytes = 0;
+        let mut more = false;
         self.walk(key, self.snapshot.get(&rows::row(KEY, key))?, |revision, found| {
             if revision <= latest && (found.is_some() || revision >= history.oldest_event()) {
                 more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
@@ -147,7 +147,8 @@ impl Reader {
 
     /// Up to `limit` keys of a lease, in order; `None` if there is no such lease.
     pub fn leased(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Bytes>>, StateError> {
-        let (name, prefix) = (rows::lease_row(id), rows::leased_prefix(id));
+        let name = rows::lease_row(id);
+        let prefix = rows::leased_prefix(id);
         let Some(row) = self.snapshot.get(&name)? else { return Ok(None) };
         let lease: Lease = postcard::from_bytes(&row).map_err(|_| self.generation.unreadable(&name))?;
         Ok(Some(match lease.keys {
@@ -168,17 +169,18 @@ impl Reader {
     }
 
     /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
-    pub fn decide(&self, txn: &Txn) -> Result<Ran, ReadError> {
+    pub fn decide(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
         let path = txn.choose(&mut |compare| self.holds(compare))?;
         let check =
             |step: &Step| if let Step::Read(query) = step { self.checked(query.revision).map(|_| 0) } else { Ok(0) };
         let existed = txn.steps(&path).into_iter().map(check).collect::<Result<_, _>>()?;
-        Ok(Ran { revision: self.revision(), path, existed })
+        Ok(TxnOutcome { revision: self.revision(), path, existed })
     }
 
     /// The results of a transaction's steps.
-    pub fn results(&self, txn: &Txn, ran: Ran) -> Result<TxnResult, ReadError> {
-        let (steps, mut bytes) = (txn.steps(&ran.path), 0);
+    pub fn results(&self, txn: &Txn, ran: TxnOutcome) -> Result<TxnResult, ReadError> {
+        let steps = txn.steps(&ran.path);
+        let mut bytes = 0;
         let result = |(at, (step, existed)): (usize, (&&Step, &u64))| {
             let Step::Read(query) = step else { return Ok(StepResult::Existed(*existed)) };
             let page = self.before_step(&ran, &steps, at)?.page(query)?;
@@ -193,7 +195,12 @@ impl Reader {
     }
 
     /// The keys as the step `at` of a transaction saw them. It needs a [`Hold`] from before the transaction.
-    pub fn before_step<'a>(&'a self, ran: &Ran, steps: &'a [&'a Step], at: usize) -> Result<Moment<'a>, ReadError> {
+    pub fn before_step<'a>(
+        &'a self,
+        ran: &TxnOutcome,
+        steps: &'a [&'a Step],
+        at: usize,
+    ) -> Result<Moment<'a>, ReadError> {
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // A transaction changes a key only once. So after that step, the key is as at the end.
@@ -269,7 +276,8 @@ impl Moment<'_> {
     }
 
     fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
-        let (mut page, mut bytes) = (Page { revision: self.newest, ..Page::default() }, 0);
+        let mut page = Page { revision: self.newest, ..Page::default() };
+        let mut bytes = 0;
         self.scan(&query.keys, query.start_after.as_deref(), |key, found| {
             let found =
                 if query.keys_only { Versioned { value: Bytes::new(), content_type: None, ..found } } else { found };
@@ -302,7 +310,8 @@ impl Moment<'_> {
         let deleted = (reader.history().last_delete > oldest)
             .then(|| reader.snapshot.within(&rows::range(&[DELETED], keys, after)));
         let mut deleted = deleted.into_iter().flatten();
-        let (mut next, mut next_deleted) = (present.next().transpose()?, deleted.next().transpose()?);
+        let mut next = present.next().transpose()?;
+        let mut next_deleted = deleted.next().transpose()?;
         loop {
             let is_done = match (&next, &next_deleted) {
                 (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {

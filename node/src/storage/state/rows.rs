@@ -309,7 +309,8 @@ pub(super) fn encode_value(head: Head, content_type: Option<&[u8]>, value: &[u8]
 
 /// Reads the start of a key's row, and returns the rest.
 pub(super) fn parse_head(mut row: &[u8]) -> Option<(Head, &[u8])> {
-    let (first, modify) = (number(&mut row)?, number(&mut row)?);
+    let first = number(&mut row)?;
+    let modify = number(&mut row)?;
     let mut head = Head { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
     if first & EXTENDED != 0 {
         head.version = number(&mut row)?;

@@ -11,9 +11,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::generation::Generation;
-use super::rows::{
-    SESSION, {self},
-};
+use super::rows::{self, SESSION};
 use super::{REPLACE, StateError};
 use crate::model::Outcome;
 use crate::model::idempotency::REMEMBERED_MS;
@@ -237,8 +235,10 @@ mod tests {
 
     #[test]
     fn a_retry_is_recognised_after_a_snapshot() {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (state, other) = (open(&here), open(&there));
+        let here = tempfile::tempdir().unwrap();
+        let there = tempfile::tempdir().unwrap();
+        let state = open(&here);
+        let other = open(&there);
         let session = Session::new(1);
         let tickets: Vec<Ticket> = (0..100).map(|_| session.begin()).collect();
         let writes: Vec<Write> = tickets.iter().map(|ticket| write(ticket.id())).collect();

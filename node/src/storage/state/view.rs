@@ -144,7 +144,8 @@ impl Iterator for MemoryRows {
     type Item = (Slice, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (start, end) = (self.range.0.as_ref().map(|row| &row[..]), self.range.1.as_ref().map(|row| &row[..]));
+        let start = self.range.0.as_ref().map(|row| &row[..]);
+        let end = self.range.1.as_ref().map(|row| &row[..]);
         let firsts = self.memtables.iter().filter_map(|memtable| memtable.rows.range::<_, [u8]>((start, end)).next());
         // Of equal rows, the first.
         let (row, value) = firsts.min_by_key(|(row, _)| *row).map(|(row, value)| (row.clone(), value.clone()))?;

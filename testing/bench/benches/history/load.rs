@@ -15,7 +15,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 pub(crate) const KEYS: u64 = 10_000;
 const LANES: u32 = 64;
 /// An hour, for loads that end by themselves.
-const LONGEST: Duration = Duration::from_secs(3600);
+const MAX_DURATION: Duration = Duration::from_secs(3600);
 
 /// Three nodes that have all keys of the load. Requests go to the leader.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Store {
     fn job(&self, operation: Operation) -> Job {
         let requests = vec![Requests { operation, keys: self.keys, value: 256, build: of_log }];
         let targets = vec![self.node(0)];
-        Job { targets, lanes: LANES as usize, requests, warm_up: Duration::ZERO, measured: LONGEST }
+        Job { targets, lanes: LANES as usize, requests, warm_up: Duration::ZERO, measured: MAX_DURATION }
     }
 
     /// Writes each of so many keys once.
@@ -79,8 +79,10 @@ impl Store {
         per_second: f64,
         work: impl Future<Output = T>,
     ) -> (T, Tally) {
-        let (job, stop) = (self.job(operation), Arc::new(AtomicBool::new(false)));
-        let (pause, flag) = (Duration::from_secs(LANES.into()).div_f64(per_second), stop.clone());
+        let job = self.job(operation);
+        let stop = Arc::new(AtomicBool::new(false));
+        let pause = Duration::from_secs(LANES.into()).div_f64(per_second);
+        let flag = stop.clone();
         let running = spawn_blocking(move || job.run_paced(pause, &flag));
         let result = work.await;
         stop.store(true, Ordering::Relaxed);
@@ -106,7 +108,8 @@ fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
 pub(crate) fn compare(pairs: &[(Rate, Rate)]) -> (f64, String) {
     let [low, ratio, high] = spread(pairs.iter().map(|(first, second)| second.per_second / first.per_second));
     let both = |of: fn(&Rate) -> f64| {
-        let (first, second) = (pairs.iter().map(|pair| of(&pair.0)), pairs.iter().map(|pair| of(&pair.1)));
+        let first = pairs.iter().map(|pair| of(&pair.0));
+        let second = pairs.iter().map(|pair| of(&pair.1));
         format!("{:.0} to {:.0}", spread(first)[1], spread(second)[1])
     };
     let text = format!(

@@ -47,7 +47,8 @@ pub(crate) async fn leases(store: &Store) -> Section {
     };
     let (took, tally) = tokio::join!(expire, load);
     section.goal(took <= 5.0, format!("a watch has all deletes within 5 s, and none early: after {took:.1} s"));
-    let (p99, writes) = (millis(&tally, 0.99), tally.answers());
+    let p99 = millis(&tally, 0.99);
+    let writes = tally.answers();
     section
         .goal(p99 < 100.0, format!("the 99th percentile of writes stays below 100 ms: {p99:.1} ms of {writes} writes"));
     section
@@ -65,7 +66,8 @@ pub(crate) async fn compact(store: &Store) -> Section {
     (0..1_000_000 / KEYS).for_each(|_| store.write_each(KEYS, of_log));
     let ten = Duration::from_secs(10);
     sleep(ten).await;
-    let (size, revision) = (history_size(store), store.cluster.status(store.leader).await.revision);
+    let size = history_size(store);
+    let revision = store.cluster.status(store.leader).await.revision;
     let ((), before) = with_requests(store, "10 s before", sleep(ten)).await;
     let compact = async {
         let begin = Instant::now();

@@ -25,14 +25,15 @@ pub(crate) async fn measure(mut store: Store) -> Section {
     let highest = store.rate(Operation::Write).per_second;
     section.note(format!("The highest rate is {highest:.0} writes a second."));
     // A client pauses after each answer, so it sends less than it is asked to. Short trials correct that.
-    let (mut rate, trial) = (highest / 2.0, Duration::from_secs(2));
+    let mut rate = highest / 2.0;
+    let trial = Duration::from_secs(2);
     for _ in 0..3 {
         let ((), tally) = store.under_load(Operation::Write, rate, sleep(trial)).await;
         rate *= highest / 2.0 * trial.as_secs_f64() / tally.answers() as f64;
     }
     let steady = Duration::from_secs_f64(WRITES / (highest / 2.0));
     let ((), tally) = store.under_load(Operation::Write, rate, sleep(steady)).await;
-    judge(&mut section, "the engine flushes and merges", &tally, steady);
+    check(&mut section, "the engine flushes and merges", &tally, steady);
 
     store.cluster.add(&[]);
     let mut joiner = store.cluster.nodes.pop().unwrap();
@@ -46,13 +47,16 @@ pub(crate) async fn measure(mut store: Store) -> Section {
     };
     let (took, tally) = store.under_load(Operation::Write, rate, join).await;
     assert!(joiner.process.has_logged("receiving a snapshot"));
-    judge(&mut section, &format!("a node joins and receives a snapshot of {KEYS} keys"), &tally, took);
+    check(&mut section, &format!("a node joins and receives a snapshot of {KEYS} keys"), &tally, took);
     section
 }
 
-fn judge(section: &mut Section, work: &str, tally: &Tally, took: Duration) {
-    let (median, tail, seconds) = (millis(tally, 0.5), millis(tally, 0.99), took.as_secs_f64());
-    let (rate, slowest) = (tally.answers() as f64 / seconds, millis(tally, 1.0));
+fn check(section: &mut Section, work: &str, tally: &Tally, took: Duration) {
+    let median = millis(tally, 0.5);
+    let tail = millis(tally, 0.99);
+    let seconds = took.as_secs_f64();
+    let rate = tally.answers() as f64 / seconds;
+    let slowest = millis(tally, 1.0);
     section.goal(
         tail < 5.0 * median,
         format!(

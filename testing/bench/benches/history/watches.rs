@@ -12,9 +12,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::load::{
-    KEYS, Store, millis, {self},
-};
+use crate::load::{self, KEYS, Store, millis};
 use crate::report::Section;
 
 /// Opens a watch, and reads the head of the response.
@@ -70,8 +68,10 @@ pub(crate) async fn cost(store: &Store, rounds: u32) -> Section {
 /// acknowledgement to the event on a node. An event that arrives first counts as 0.
 async fn probe(store: &Store, node: usize, time: Duration) -> [f64; 2] {
     let client = |node| Client::builder().endpoint(format!("http://{}", store.node(node))).build().unwrap();
-    let (writer, mut events) = (client(0), client(node).watch_key("probe").started().await.unwrap());
-    let (begin, mut delays) = (Instant::now(), Vec::new());
+    let writer = client(0);
+    let mut events = client(node).watch_key("probe").started().await.unwrap();
+    let begin = Instant::now();
+    let mut delays = Vec::new();
     while begin.elapsed() < time {
         let ((written, acknowledged), (event, arrived)) =
             tokio::join!(async { (writer.put("probe", [0; 256]).await.unwrap(), Instant::now()) }, async {
@@ -88,7 +88,8 @@ async fn probe(store: &Store, node: usize, time: Duration) -> [f64; 2] {
 pub(crate) async fn delay(store: &Store) -> Section {
     let mut section = Section::new("The delay of events");
     let _readers = drained(store, prefixes("").chain(on_everything())).await;
-    let (highest, time) = (store.rate(Operation::Write).per_second, Duration::from_secs(20));
+    let highest = store.rate(Operation::Write).per_second;
+    let time = Duration::from_secs(20);
     section.note(format!("With the same 1,010 watches, the highest rate was {highest:.0} writes a second."));
     for (node, name) in [(0, "the leader"), (1, "a follower")] {
         let ([median, p99], tally) = store.under_load(Operation::Write, highest / 2.0, probe(store, node, time)).await;
@@ -112,7 +113,8 @@ pub(crate) async fn idle(store: &Store) -> Section {
     let mut section = Section::new("10,000 idle watches on one node");
     // The allocator returns the memory of the writes, so that the watches cannot use it.
     sleep(Duration::from_secs(15)).await;
-    let (before, mut streams) = (memory(store), Vec::new());
+    let before = memory(store);
+    let mut streams = Vec::new();
     for key in (0..KEYS).map(key_of) {
         streams.push(open(store.node(0), &format!("key={key}")).await);
     }
@@ -127,7 +129,8 @@ pub(crate) async fn idle(store: &Store) -> Section {
 
 pub(crate) async fn stalled(store: &Store) -> Section {
     let mut section = Section::new("A client does not read for a minute");
-    let (rate, minute) = (store.rate(Operation::Write).per_second / 2.0, Duration::from_secs(60));
+    let rate = store.rate(Operation::Write).per_second / 2.0;
+    let minute = Duration::from_secs(60);
     let revision = async || store.cluster.status(store.leader).await.revision;
     let mut rows = Vec::new();
     let mut measure = async |name: &str| {
@@ -143,8 +146,11 @@ pub(crate) async fn stalled(store: &Store) -> Section {
         ["minute", "writes a second", "p99 of writes (ms)", "p99 of another watch (ms)", "memory of the node (MB)"];
     section.table(&head, &rows);
 
-    let (first, last, begin) = (next, revision().await, Instant::now());
-    let (mut line, mut is_put) = (Vec::new(), false);
+    let first = next;
+    let last = revision().await;
+    let begin = Instant::now();
+    let mut line = Vec::new();
+    let mut is_put = false;
     while next <= last {
         line.clear();
         assert_ne!(stream.read_until(b'\n', &mut line).await.unwrap(), 0, "the watch has ended");
@@ -155,7 +161,8 @@ pub(crate) async fn stalled(store: &Store) -> Section {
             next += 1;
         }
     }
-    let (events, seconds) = (next - first, begin.elapsed().as_secs_f64());
+    let events = next - first;
+    let seconds = begin.elapsed().as_secs_f64();
     let speed = events as f64 / seconds;
     section.goal(speed >= 1e5, format!("it catches up at 100,000 events a second: {speed:.0}, {events} without a gap"));
     section

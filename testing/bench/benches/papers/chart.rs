@@ -44,7 +44,8 @@ impl Chart {
         } else {
             (0..=(high / step).ceil() as u32).map(|count| f64::from(count) * step).collect()
         };
-        let (bottom, top) = (ticks[0], ticks[ticks.len() - 1]);
+        let bottom = ticks[0];
+        let top = ticks[ticks.len() - 1];
         let x = |value| LEFT + share(value, least, most, is_log_x) * (WIDTH - LEFT - RIGHT);
         let y = |value| HEIGHT - BOTTOM - share(value, bottom, top, is_log_y) * (HEIGHT - TOP - BOTTOM);
         let mut svg = format!(

@@ -26,7 +26,9 @@ pub(crate) fn measure(options: &Options) -> Section {
          slowest run. Datagrams are lost in both directions.",
     );
     let mut lines = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
-    let (mut rows, mut goal, mut missing) = (Vec::new(), None, 0);
+    let mut rows = Vec::new();
+    let mut goal = None;
+    let mut missing = 0;
     for members in options.sizes(&SIZES) {
         let runs = options.runs(match members {
             0..=1_000 => 20,
@@ -42,7 +44,8 @@ pub(crate) fn measure(options: &Options) -> Section {
                 times.0.push(quantile(&all, 0.99));
                 times.1.push(largest(&all));
             }
-            let (most, all) = (mean(&times.0), mean(&times.1));
+            let most = mean(&times.0);
+            let all = mean(&times.1);
             line.push((members as f64, all));
             row.push(format!("{} / {} ({})", two(most), two(all), two(largest(&times.1))));
             if loss == 0.0 && (10_000..12_000).contains(&members) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_cluster::sim::{Latency, Slices};
 
-use crate::lifeguard::{COMPLETE, Count, ENOUGH, Trouble, judge, share, suffer, variants};
+use crate::lifeguard::{COMPLETE, Count, ENOUGH, Trouble, check, share, suffer, variants};
 use crate::options::Options;
 use crate::report::Section;
 
@@ -85,7 +85,8 @@ pub(crate) fn measure(options: &Options) -> Section {
     }
     let plain = &variants()[0].1;
     let idle = Slices { work: Duration::ZERO, ..models()[1].slices };
-    let (slow, mut count) = (slow[slow.len() - 1], Count::default());
+    let slow = slow[slow.len() - 1];
+    let mut count = Count::default();
     for run in 0..runs {
         count.add(suffer(*plain, &trouble(slow, idle), options.seed + run));
     }
@@ -103,9 +104,11 @@ fn trouble(slow: usize, slices: Slices) -> Trouble {
 
 fn compare(options: &Options, section: &mut Section, model: Model, slow: &[usize], runs: u64) {
     section.note(format!("**{}**: {}.", model.title, model.description));
-    let (mut rows, mut plain) = (Vec::new(), Count::default());
+    let mut rows = Vec::new();
+    let mut plain = Count::default();
     for (number, (name, parameters, _)) in variants().into_iter().enumerate() {
-        let (mut row, mut all) = (vec![name.to_owned()], Count::default());
+        let mut row = vec![name.to_owned()];
+        let mut all = Count::default();
         for slow in slow {
             let mut count = Count::default();
             for run in 0..runs {
@@ -117,7 +120,8 @@ fn compare(options: &Options, section: &mut Section, model: Model, slow: &[usize
         if number == 0 {
             plain = all;
         }
-        let (wrong, healthy) = (share(all.wrong, plain.wrong), share(all.wrong_at_healthy, plain.wrong_at_healthy));
+        let wrong = share(all.wrong, plain.wrong);
+        let healthy = share(all.wrong_at_healthy, plain.wrong_at_healthy);
         let sent = share(all.sent, plain.sent);
         row.extend([
             format!("{wrong:.2}"),
@@ -128,7 +132,7 @@ fn compare(options: &Options, section: &mut Section, model: Model, slow: &[usize
         rows.push(row);
         println!("exhaustion: {}: {name} done", model.title);
         if number >= COMPLETE {
-            judge(section, name, &all, &plain);
+            check(section, name, &all, &plain);
         }
     }
     let exhausted: Vec<String> = slow.iter().map(|slow| format!("{slow} overloaded: FP / at healthy")).collect();

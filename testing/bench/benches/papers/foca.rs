@@ -16,7 +16,7 @@ use crate::go::{Times, times};
 use crate::joins::Sizes;
 
 /// The largest group that is measured: it looks through all members for each update, which takes its time.
-pub(crate) const MOST: usize = 512;
+pub(crate) const MAX_MEMBERS: usize = 512;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Id {

@@ -71,7 +71,7 @@ fn not_faster(name: &str, members: usize, ours: (f64, f64), published: (f64, f64
     slower.then(|| format!("{name} at N = {members}: {a} and {b} against {c} and {d}"))
 }
 
-fn judge(section: &mut Section, missed: &[String]) {
+fn check(section: &mut Section, missed: &[String]) {
     let except = if missed.is_empty() { String::new() } else { format!(", except {}", missed.join("; ")) };
     section.goal(missed.is_empty(), format!("faster than the Go library in every row{except}"));
 }
@@ -79,12 +79,13 @@ fn judge(section: &mut Section, missed: &[String]) {
 fn crashes(options: &Options, section: &mut Section, lan: Parameters, piggyback: Parameters) {
     let mut rows = Vec::new();
     let mut lines = [Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new()];
-    let (mut wrong, mut missed) = (0, Vec::new());
+    let mut wrong = 0;
+    let mut missed = Vec::new();
     for members in options.sizes(&SIZES) {
         let seeds = options.seed..options.seed + runs_for(options, members);
         let ours: Vec<Times> = seeds.clone().map(|seed| crash(lan, members, seed)).collect();
         let plain: Vec<Times> = seeds.clone().map(|seed| crash(piggyback, members, seed)).collect();
-        let peers: Vec<Times> = if members <= foca::MOST {
+        let peers: Vec<Times> = if members <= foca::MAX_MEMBERS {
             seeds.clone().map(|seed| foca::crash(members, seed)).collect()
         } else {
             Vec::new()
@@ -121,7 +122,7 @@ fn crashes(options: &Options, section: &mut Section, lan: Parameters, piggyback:
         &["N", "lan: first", "all", "piggyback: first", "all", "Go: first", "all", "foca: first", "all", "runs"],
         &rows,
     );
-    judge(section, &missed);
+    check(section, &missed);
     section.goal(wrong == 0, format!("no live member was declared failed: {wrong} were"));
     let names = ["Muster lan: first", "Muster lan: all", "Muster piggyback: all", "foca: all", "Go library: all"];
     section.chart(Chart {
@@ -138,12 +139,14 @@ fn crashes(options: &Options, section: &mut Section, lan: Parameters, piggyback:
 }
 
 fn joins(options: &Options, section: &mut Section, lan: Parameters, piggyback: Parameters) {
-    let (mut rows, mut missing, mut missed) = (Vec::new(), [0, 0, 0], Vec::new());
+    let mut rows = Vec::new();
+    let mut missing = [0, 0, 0];
+    let mut missed = Vec::new();
     for members in options.sizes(&SIZES) {
         let seeds = options.seed..options.seed + runs_for(options, members);
         let ours: Vec<Times> = seeds.clone().map(|seed| join(lan, members, seed)).collect();
         let plain: Vec<Times> = seeds.clone().map(|seed| join(piggyback, members, seed)).collect();
-        let peers: Vec<Times> = if members <= foca::MOST {
+        let peers: Vec<Times> = if members <= foca::MAX_MEMBERS {
             seeds.clone().map(|seed| foca::join(members, seed)).collect()
         } else {
             Vec::new()
@@ -175,7 +178,7 @@ fn joins(options: &Options, section: &mut Section, lan: Parameters, piggyback: P
         &["N", "lan: median", "all", "piggyback: median", "all", "Go: median", "all", "foca: median", "all"],
         &rows,
     );
-    judge(section, &missed);
+    check(section, &missed);
     section.note(format!(
         "Members that did not know of a join after 60 periods: {} with `lan`, {} with `piggyback`, {} with foca. \
          Without list sync, 1 to 2 % of the Go library's joins never reached all members.",

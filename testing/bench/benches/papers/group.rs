@@ -80,7 +80,8 @@ pub(crate) fn group(parameters: Parameters, members: usize, seed: u64) -> Group 
 
 /// Observes this member from now on.
 pub(crate) fn look_at(sim: &mut Group, host: usize) {
-    let (id, address) = (sim.host(host).id, sim.host(host).address);
+    let id = sim.host(host).id;
+    let address = sim.host(host).address;
     sim.watch = Eye { target: Some(id), address: Some(address), since: sim.time(), ..Eye::default() };
 }
 

@@ -18,7 +18,9 @@ pub(crate) fn measure(options: &Options) -> Section {
     ));
     let lan = Parameters::LAN;
     let piggyback = Parameters { gossip_fanout: 0, ..lan };
-    let (mut rows, mut wrong, mut missing) = (Vec::new(), 0, 0);
+    let mut rows = Vec::new();
+    let mut wrong = 0;
+    let mut missing = 0;
     for members in options.sizes(&SIZES) {
         let mut row = vec![members.to_string()];
         for parameters in [lan, piggyback] {

@@ -136,8 +136,10 @@ fn compare(options: &Options, section: &mut Section, troubles: &[Trouble], runs:
         if number == 0 {
             plain = count;
         }
-        let (wrong, healthy) = (share(count.wrong, plain.wrong), share(count.wrong_at_healthy, plain.wrong_at_healthy));
-        let (sent, bytes) = (share(count.sent, plain.sent), share(count.bytes, plain.bytes));
+        let wrong = share(count.wrong, plain.wrong);
+        let healthy = share(count.wrong_at_healthy, plain.wrong_at_healthy);
+        let sent = share(count.sent, plain.sent);
+        let bytes = share(count.bytes, plain.bytes);
         rows.push(vec![
             name.to_owned(),
             format!("{} ({wrong:.2})", count.wrong),
@@ -148,7 +150,7 @@ fn compare(options: &Options, section: &mut Section, troubles: &[Trouble], runs:
         ]);
         println!("lifeguard: {name} done, {} steps", count.steps);
         if number >= COMPLETE {
-            judge(section, name, &count, &plain);
+            check(section, name, &count, &plain);
         }
     }
     let head = [
@@ -163,12 +165,13 @@ fn compare(options: &Options, section: &mut Section, troubles: &[Trouble], runs:
 }
 
 /// Compares a complete Lifeguard with plain SWIM.
-pub(crate) fn judge(section: &mut Section, name: &str, count: &Count, plain: &Count) {
+pub(crate) fn check(section: &mut Section, name: &str, count: &Count, plain: &Count) {
     // With few false positives of plain SWIM, the shares are meaningless.
     if plain.wrong_at_healthy < ENOUGH {
         return;
     }
-    let (healthy, sent) = (share(count.wrong_at_healthy, plain.wrong_at_healthy), share(count.sent, plain.sent));
+    let healthy = share(count.wrong_at_healthy, plain.wrong_at_healthy);
+    let sent = share(count.sent, plain.sent);
     section.goal(
         healthy <= 1.5 && sent <= 110.0,
         format!(

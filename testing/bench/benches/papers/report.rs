@@ -62,7 +62,8 @@ impl Section {
         }
         let file = folder.join(report.file);
         let old = fs::read_to_string(&file).unwrap_or_else(|_| report.head.to_owned());
-        let (begin, end) = (format!("<!-- {name} -->\n"), format!("<!-- end of {name} -->\n"));
+        let begin = format!("<!-- {name} -->\n");
+        let end = format!("<!-- end of {name} -->\n");
         let new = format!("{begin}{}{end}", self.text);
         let text = match (old.find(&begin), old.find(&end)) {
             (Some(from), Some(to)) => format!("{}{new}{}", &old[..from], &old[to + end.len()..]),

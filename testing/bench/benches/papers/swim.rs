@@ -55,7 +55,9 @@ pub(crate) fn measure(options: &Options) -> Section {
 fn load(options: &Options, section: &mut Section) {
     let sizes = [2, 4, 8, 16, 24, 32, 40, 48, 55];
     let runs = options.runs(20);
-    let (mut rows, mut ours, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     let mut most = 0.0_f64;
     for members in sizes {
         let loads: Vec<f64> = (0..runs).map(|run| load_of(members, options.seed + run)).collect();
@@ -100,14 +102,18 @@ struct Crash {
 
 fn detection(options: &Options, section: &mut Section) {
     let sizes = [8, 16, 32, 55, 128, 512];
-    let (mut rows, mut lines) = (Vec::new(), [Vec::new(), Vec::new(), Vec::new(), Vec::new()]);
+    let mut rows = Vec::new();
+    let mut lines = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     let mut all_probed = Vec::new();
     for members in options.sizes(&sizes) {
         let runs = options.runs(if members > 100 { 100 } else { 400 });
         let crashes: Vec<Crash> = (0..runs).map(|run| crash_of(members, options.seed + run)).collect();
         let of = |what: fn(&Crash) -> f64| -> Vec<f64> { crashes.iter().map(what).collect() };
-        let (probed, suspected) = (of(|crash| crash.probed), of(|crash| crash.suspected));
-        let (middle, last, time_out) = (of(|crash| crash.median), of(|crash| crash.last), of(|crash| crash.time_out));
+        let probed = of(|crash| crash.probed);
+        let suspected = of(|crash| crash.suspected);
+        let middle = of(|crash| crash.median);
+        let last = of(|crash| crash.last);
+        let time_out = of(|crash| crash.time_out);
         if members >= 16 {
             all_probed.extend(&probed);
         }
@@ -149,7 +155,8 @@ fn detection(options: &Options, section: &mut Section) {
         "runs",
     ];
     section.table(&head, &rows);
-    let (found, width) = (mean(&all_probed), confidence(&all_probed));
+    let found = mean(&all_probed);
+    let width = confidence(&all_probed);
     section.goal(
         (found - 1.58).abs() <= 0.05,
         format!("first detection in 1.58 ± 0.05 periods (N of 16 and more): {found:.3} ± {width:.3}"),

@@ -8,9 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::Options;
 use crate::chart::{Chart, Line};
-use crate::load::{
-    Figures, Load, after, {self},
-};
+use crate::load::{self, Figures, Load, after};
 use crate::report::Section;
 
 /// The owners of a key.
@@ -35,7 +33,8 @@ struct History {
 impl History {
     /// Reads the metrics of all nodes that are ready.
     async fn look(&mut self, cluster: &mut Cluster, at: Duration) {
-        let (at, mut rates) = (at.as_secs_f64(), Vec::new());
+        let at = at.as_secs_f64();
+        let mut rates = Vec::new();
         for (number, node) in cluster.nodes.iter_mut().enumerate() {
             if node.process.ready_now().is_none() {
                 continue;
@@ -79,7 +78,9 @@ impl History {
 }
 
 pub(crate) async fn measure(options: &Options) -> Section {
-    let (keys, nodes, joining) = (options.keys(50_000), options.nodes, options.joining);
+    let keys = options.keys(50_000);
+    let nodes = options.nodes;
+    let joining = options.joining;
     let mut section = Section::new(&format!("{joining} nodes join {nodes} at once"));
     let mut cluster = Cluster::start(nodes).await;
     load::fill(&cluster, keys, options);
@@ -88,7 +89,9 @@ pub(crate) async fn measure(options: &Options) -> Section {
 
     let load = Load::start(&cluster, 0..nodes, keys, options);
     let mut history = History::default();
-    let (mut begun, mut moved, mut tidy) = (None, None, None);
+    let mut begun = None;
+    let mut moved = None;
+    let mut tidy = None;
     let mut ticks = interval(Duration::from_secs(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -132,7 +135,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         load::p99(&tally, begun..ended),
         load::p99(&tally, ended..usize::MAX),
     ));
-    load::judge(&mut section, &tally, &cluster);
+    load::check(&mut section, &tally, &cluster);
     history.charts(nodes, joining).into_iter().for_each(|chart| section.chart(chart));
     section
 }

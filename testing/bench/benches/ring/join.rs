@@ -7,9 +7,7 @@ use muster_e2e::Cluster;
 use tokio::time::sleep;
 
 use crate::Options;
-use crate::load::{
-    Load, after, {self},
-};
+use crate::load::{self, Load, after};
 use crate::report::Section;
 
 /// Ten times as long as a million keys may take.
@@ -26,7 +24,8 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let load = Load::start(&cluster, 0..3, keys, options);
     sleep(options.calm()).await;
     let joiner = cluster.add(&[]);
-    let (begun, since) = (load.elapsed().as_secs() as usize, Instant::now());
+    let begun = load.elapsed().as_secs() as usize;
+    let since = Instant::now();
     cluster.nodes[joiner].start().await;
     let ready = since.elapsed();
     let name = cluster.nodes[joiner].name().to_owned();
@@ -35,7 +34,8 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let ended = load.elapsed().as_secs() as usize + 1;
     let tally = load.end();
 
-    let (before, during) = (load::p99(&tally, 0..begun), load::p99(&tally, begun..ended));
+    let before = load::p99(&tally, 0..begun);
+    let during = load::p99(&tally, begun..ended);
     section.note(format!(
         "{} requests a second went to the first three nodes. Times count from the start of the new process, which was \
          ready {}.",
@@ -49,7 +49,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         during <= 2.0 * before,
         format!("the 99th percentile at most doubles: {before:.1} ms before, {during:.1} ms until the last slot moved"),
     );
-    load::judge(&mut section, &tally, &cluster);
+    load::check(&mut section, &tally, &cluster);
     section
 }
 

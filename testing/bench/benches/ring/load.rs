@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{
-    JoinHandle, {self},
-};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -20,11 +18,11 @@ use crate::Options;
 use crate::report::Section;
 
 /// An hour, for loads that end by themselves.
-const LONGEST: Duration = Duration::from_secs(3600);
+const MAX_DURATION: Duration = Duration::from_secs(3600);
 /// 16 connections: one slow request does not hold up the others.
 const LANES: u32 = 16;
 /// How often the layout is looked at. That costs the node about a millisecond.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reads and writes of random keys at a steady rate.
 #[derive(Debug)]
@@ -36,7 +34,7 @@ pub(crate) struct Load {
 
 fn job(cluster: &Cluster, nodes: Range<usize>, lanes: u32, requests: Vec<Requests>) -> Job {
     let targets: Vec<SocketAddr> = cluster.nodes[nodes].iter().map(Node::http).collect();
-    Job { targets, lanes: lanes as usize, requests, warm_up: Duration::ZERO, measured: LONGEST }
+    Job { targets, lanes: lanes as usize, requests, warm_up: Duration::ZERO, measured: MAX_DURATION }
 }
 
 fn requests(operation: Operation, keys: u64, options: &Options) -> Requests {
@@ -71,7 +69,8 @@ impl Load {
     pub(crate) fn start(cluster: &Cluster, nodes: Range<usize>, keys: u64, options: &Options) -> Self {
         let both = [Operation::Write, Operation::Linearizable].map(|operation| requests(operation, keys, options));
         let job = job(cluster, nodes, LANES, both.to_vec());
-        let (stop, pause) = (Arc::new(AtomicBool::new(false)), Duration::from_secs(LANES.into()) / options.rate);
+        let stop = Arc::new(AtomicBool::new(false));
+        let pause = Duration::from_secs(LANES.into()) / options.rate;
         let flag = stop.clone();
         let running = thread::spawn(move || job.run_paced(pause, &flag));
         Self { begun: Instant::now(), stop, running }
@@ -96,7 +95,7 @@ pub(crate) fn p99(tally: &Tally, seconds: Range<usize>) -> f64 {
 }
 
 /// Adds whether all requests succeeded. If not, prints what the nodes logged.
-pub(crate) fn judge(section: &mut Section, tally: &Tally, cluster: &Cluster) {
+pub(crate) fn check(section: &mut Section, tally: &Tally, cluster: &Cluster) {
     if tally.failures() > 0 || std::env::var_os("RING_LOGS").is_some() {
         cluster.nodes.iter().for_each(|node| println!("=== log of {}\n{}", node.name(), node.process.whole_log()));
     }
@@ -143,7 +142,7 @@ pub(crate) async fn wait_for(
 ) -> Option<Duration> {
     let since = Instant::now();
     let look = async || {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         ring(cluster).await.filter(&condition).map(|_| since.elapsed())
     };
     until(within, look).await

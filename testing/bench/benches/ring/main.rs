@@ -120,7 +120,8 @@ fn main() {
         if !options.scenarios.is_empty() && !options.scenarios.contains(scenario) {
             continue;
         }
-        let (machine, begin) = (page::machine(), Instant::now());
+        let machine = page::machine();
+        let begin = Instant::now();
         let mut section = runtime.block_on(async {
             match scenario {
                 Scenario::Grow => grow::measure(&options).await,

@@ -7,9 +7,7 @@ use muster_e2e::{Cluster, until};
 use tokio::time::sleep;
 
 use crate::Options;
-use crate::load::{
-    Load, after, {self},
-};
+use crate::load::{self, Load, after};
 use crate::report::Section;
 
 /// Ten times as long as it may take.
@@ -64,7 +62,8 @@ pub(crate) async fn measure_return(options: &Options) -> Section {
 
 /// The bytes that the first nodes have sent so far, and the number of keys on each.
 async fn traffic(cluster: &Cluster, nodes: usize) -> (u64, Vec<u64>) {
-    let (mut sent, mut records) = (0, Vec::new());
+    let mut sent = 0;
+    let mut records = Vec::new();
     for node in &cluster.nodes[..nodes] {
         let figures = load::figures(node, &cluster.http).await.expect("the node answers");
         sent += figures.sent;
@@ -78,7 +77,9 @@ pub(crate) async fn measure_kill(options: &Options) -> Section {
     let mut section = Section::new("One of three nodes is killed under load");
     let mut cluster = Cluster::start(3).await;
     load::fill(&cluster, keys, options);
-    let (mut rows, mut slowest, mut failed) = (Vec::new(), 0.0_f64, 0);
+    let mut rows = Vec::new();
+    let mut slowest = 0.0_f64;
+    let mut failed = 0;
     for round in 0..options.rounds {
         // The clients of the killed node would lose their connections, so there are none.
         let leads = cluster.settled().await == 2;

@@ -16,7 +16,7 @@ const OTHERS: u32 = 16_384;
 const STEPS: usize = 1_000_000;
 
 const MEAN: Duration = Duration::from_micros(20);
-const LONGEST: Duration = Duration::from_millis(1);
+const MAX_DURATION: Duration = Duration::from_millis(1);
 const VIEW: f64 = 4.0;
 
 fn micros(time: Duration) -> String {
@@ -80,7 +80,8 @@ pub(crate) fn measure(options: &Options) -> Section {
 
     begin(&mut world);
     for _ in 0..options.runs(10).max(2) {
-        let (newcomer, its_address) = (world.newcomer(), world.address());
+        let newcomer = world.newcomer();
+        let its_address = world.address();
         world.visit(newcomer, Input::Seeds(vec![its_address]));
     }
     let newcomers = std::mem::take(&mut world.samples);
@@ -107,10 +108,13 @@ pub(crate) fn measure(options: &Options) -> Section {
         &phases.map(|(name, samples)| row(name, samples)),
     );
     for (name, samples) in phases.into_iter().skip(1).take(2) {
-        let (mean, longest) = (samples.mean(), samples.all_but(100));
+        let mean = samples.mean();
+        let longest = samples.all_but(100);
         section.goal(mean < MEAN, format!("{name}: under 20 µs on average: {} µs", micros(mean)));
-        section
-            .goal(longest < LONGEST, format!("{name}: under 1 ms at the 99.99th percentile: {} µs", micros(longest)));
+        section.goal(
+            longest < MAX_DURATION,
+            format!("{name}: under 1 ms at the 99.99th percentile: {} µs", micros(longest)),
+        );
     }
     let longest = phases.into_iter().map(|(_, samples)| samples.all_but(0)).max().unwrap_or_default();
     section.goal(rest.allocations() == 0, format!("no allocations while idle: {}", rest.allocations()));

@@ -58,7 +58,8 @@ pub(crate) fn asked_for() -> Option<String> {
 }
 
 async fn start(address: SocketAddr, seeds: Vec<String>) -> Cluster {
-    let (udp, tcp) = (UdpSocket::bind(address).await.expect("free"), TcpListener::bind(address).await.expect("free"));
+    let udp = UdpSocket::bind(address).await.expect("free");
+    let tcp = TcpListener::bind(address).await.expect("free");
     let mut member = Member::new(Config::lan("scale"), Uuid::new_v4(), address, NoDisk);
     member.seeds = seeds;
     member.metadata = "thirty-two bytes of description!".into();
@@ -138,7 +139,8 @@ async fn watch(others: &Peers, watched: Duration) -> Seen {
     }
     // Gossip continues for a while after the last join.
     sleep(QUIET).await;
-    let (before, sent) = (measured.processor(), others.sent());
+    let before = measured.processor();
+    let sent = others.sent();
     sleep(watched).await;
     let datagrams = (others.sent() - sent) as f64 / watched.as_secs_f64() / others.len() as f64;
     let share = (measured.processor() - before) / watched.as_secs_f64();

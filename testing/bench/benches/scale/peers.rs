@@ -60,12 +60,15 @@ impl Peers {
         };
         let identities: Vec<Identity> = (0..count).map(identity).collect();
         let all = KnownMembers::new(&identities);
-        let (mut seen, mut tasks) = (Vec::new(), JoinSet::new());
+        let mut seen = Vec::new();
+        let mut tasks = JoinSet::new();
         for (identity, seed) in identities.into_iter().zip(1..) {
-            let (at, one) = (identity.address, Seen::default());
+            let at = identity.address;
+            let one = Seen::default();
             let swim =
                 Swim::with_known_members(Config::lan("scale"), identity, seed, clock.now(), &all).expect("sound");
-            let (udp, tcp) = (UdpSocket::bind(at).await.expect("free"), TcpListener::bind(at).await.expect("free"));
+            let udp = UdpSocket::bind(at).await.expect("free");
+            let tcp = TcpListener::bind(at).await.expect("free");
             tasks.spawn_local(Peer { swim, clock, udp, seen: one.clone(), streams: 0 }.run(tcp));
             seen.push(one);
         }

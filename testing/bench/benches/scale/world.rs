@@ -149,7 +149,8 @@ impl World {
         let all = KnownMembers::new(&self.others);
         let mut server = Swim::with_known_members(config(self.quiet()), self.others[0].clone(), 1, at(self.time), &all)
             .expect("sound");
-        let (id, cluster) = (server.id(), server.cluster_hash());
+        let id = server.id();
+        let cluster = server.cluster_hash();
         let ping = Packet::new(cluster, self.others[1].id).ping(1, id).bytes();
         let from = self.others[1].address;
         server.handle(at(self.time), Input::Datagram { from, bytes: ping }).expect("never refused");
@@ -213,7 +214,9 @@ impl World {
 
     /// Measures one step of the core: an input with all its outputs.
     pub(crate) fn step(&mut self, input: Input) {
-        let (member, outputs, now) = (&mut self.member, &mut self.outputs, at(self.time));
+        let member = &mut self.member;
+        let outputs = &mut self.outputs;
+        let now = at(self.time);
         let mut took = Duration::ZERO;
         let counted = allocation_counter::measure(|| {
             let begin = processor_time();

@@ -6,9 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::{env, io};
 
-use actix_web::web::{
-    Bytes, {self},
-};
+use actix_web::web::{self, Bytes};
 use actix_web::{App, HttpResponse, HttpServer};
 use muster_e2e::Process;
 
@@ -25,7 +23,8 @@ impl Bare {
     /// Starts the processes. They answer with this many bytes.
     pub(crate) async fn start(value: usize) -> io::Result<Self> {
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).to_string();
-        let (mut processes, mut targets) = (Vec::new(), Vec::new());
+        let mut processes = Vec::new();
+        let mut targets = Vec::new();
         for number in 1..=MEMBERS {
             let args = ["--serve-bare".to_owned(), at.clone(), "--value-size".to_owned(), value.to_string()];
             let mut process = Process::new(format!("bare{number}"), env::current_exe()?, args);

@@ -9,12 +9,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::cell::Cell;
-use crate::lines::{
-    Line, {self},
-};
-use crate::report::{
-    SYSTEMS, {self},
-};
+use crate::lines::{self, Line};
+use crate::report::{self, SYSTEMS};
 use crate::results::{Results, Sample, Spread};
 
 const WIDTH: f64 = 860.0;
@@ -123,7 +119,8 @@ fn sizes(all: &[Results]) -> Vec<lines::Chart> {
 /// Writes charts, one below the other, to the file that the first one names.
 fn write_stacked(panels: &[lines::Chart], out: &Path) -> io::Result<()> {
     let Some(first) = panels.first() else { return Ok(()) };
-    let (width, height) = (lines::WIDTH, lines::HEIGHT * panels.len() as f64);
+    let width = lines::WIDTH;
+    let height = lines::HEIGHT * panels.len() as f64;
     let mut svg =
         format!("<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\">\n");
     for (number, panel) in panels.iter().enumerate() {
@@ -144,7 +141,8 @@ impl Chart {
         if least > most {
             return None;
         }
-        let (low, high) = (least.max(1e-3).log10().floor(), most.max(1e-2).log10().ceil());
+        let low = least.max(1e-3).log10().floor();
+        let high = most.max(1e-2).log10().ceil();
         let x = |value: f64| LEFT + (value.max(1e-3).log10() - low) / (high - low).max(1.0) * (WIDTH - LEFT - RIGHT);
         let mut y = TOP;
         for cell in results.cells() {
@@ -166,7 +164,8 @@ impl Chart {
                     None => first.most,
                 };
                 mark(&mut rows, &first, &x, y, colour, true);
-                let (at, text) = (x(right) + 9.0, (self.show)(first.median));
+                let at = x(right) + 9.0;
+                let text = (self.show)(first.median);
                 let _ = writeln!(rows, r#"<text x="{at:.1}" y="{:.0}" fill="{colour}">{text}</text>"#, y + 4.0);
                 y += ROW;
             }
@@ -181,7 +180,8 @@ impl Chart {
         );
         let mut decade = low;
         while decade <= high {
-            let (at, value) = (x(10_f64.powf(decade)), 10_f64.powf(decade));
+            let at = x(10_f64.powf(decade));
+            let value = 10_f64.powf(decade);
             let _ = writeln!(
                 svg,
                 "<line x1=\"{at:.1}\" y1=\"{:.0}\" x2=\"{at:.1}\" y2=\"{y:.0}\" stroke=\"#ddd\"/>\
@@ -197,7 +197,9 @@ impl Chart {
 }
 
 fn mark(rows: &mut String, spread: &Spread, x: &impl Fn(f64) -> f64, y: f64, colour: &str, filled: bool) {
-    let (least, median, most) = (x(spread.least), x(spread.median), x(spread.most));
+    let least = x(spread.least);
+    let median = x(spread.median);
+    let most = x(spread.most);
     let fill = if filled { colour } else { "white" };
     let _ = writeln!(
         rows,

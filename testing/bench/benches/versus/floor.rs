@@ -12,9 +12,7 @@
 //! All clients use the leader, which has one group in flight. With a slow disk and many clients, a store that pipelines
 //! its groups could be faster.
 
-use std::io::{
-    Read, Write, {self},
-};
+use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::FileExt;
 use std::{env, fs};
@@ -44,7 +42,8 @@ pub(crate) struct Floor {
 impl Floor {
     /// Starts the processes, for values of this size.
     pub(crate) async fn start(value: usize) -> io::Result<Self> {
-        let (mut processes, mut addresses) = (Vec::new(), Vec::new());
+        let mut processes = Vec::new();
+        let mut addresses = Vec::new();
         for number in 1..=MEMBERS {
             let mut args = vec![format!("--value-size={value}"), "--serve-floor".to_owned()];
             if number == MEMBERS {
@@ -71,7 +70,8 @@ pub(crate) fn request(_: Operation, _: &str, value: &[u8], _: Option<WriteId>) -
 
 /// Runs the leader of these followers in this process, or a follower if there are none.
 pub(crate) fn serve(followers: &[SocketAddr], value: usize) -> io::Result<()> {
-    let (listener, log) = (TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, Log::create()?);
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let log = Log::create()?;
     println!("ready http={}", listener.local_addr()?);
     if followers.is_empty() {
         return follow(&listener, log);
@@ -94,11 +94,13 @@ async fn accept(
     queue: mpsc::UnboundedSender<Waiting>,
 ) -> io::Result<()> {
     loop {
-        let (client, queue) = (listener.accept().await?.0, queue.clone());
+        let client = listener.accept().await?.0;
+        let queue = queue.clone();
         client.set_nodelay(true)?;
         tokio::spawn(async move {
             // With a larger buffer, tokio sees that the socket is empty, and saves a system call.
-            let (mut client, mut record) = (tokio::io::BufReader::new(client), vec![0; length]);
+            let mut client = tokio::io::BufReader::new(client);
+            let mut record = vec![0; length];
             loop {
                 client.read_exact(&mut record).await.ok()?;
                 let (done, is_done) = oneshot::channel();
@@ -127,7 +129,8 @@ async fn lead(followers: &[SocketAddr], mut log: Log, mut records: mpsc::Unbound
             }
         });
     }
-    let (mut group, mut bytes) = (Vec::new(), Vec::new());
+    let mut group = Vec::new();
+    let mut bytes = Vec::new();
     while records.recv_many(&mut group, usize::MAX).await > 0 {
         bytes.clear();
         group.iter().for_each(|(record, _)| bytes.extend_from_slice(record));
@@ -142,7 +145,8 @@ async fn lead(followers: &[SocketAddr], mut log: Log, mut records: mpsc::Unbound
 }
 
 fn follow(listener: &TcpListener, mut log: Log) -> io::Result<()> {
-    let (mut leader, mut bytes) = (listener.accept()?.0, vec![0; 1 << 20]);
+    let mut leader = listener.accept()?.0;
+    let mut bytes = vec![0; 1 << 20];
     leader.set_nodelay(true)?;
     while let count @ 1.. = leader.read(&mut bytes)? {
         log.append(&bytes[..count])?;

@@ -129,7 +129,8 @@ fn rest(systems: &[System], options: &Options, results: &mut Results) -> io::Res
     let used = || stores.iter().map(|store| usage::exact_time(&store.pids())).collect::<io::Result<Vec<_>>>();
     thread::sleep(SETTLE);
     for _ in 0..options.rounds {
-        let (began, before) = (Instant::now(), used()?);
+        let began = Instant::now();
+        let before = used()?;
         thread::sleep(options.measured().min(SETTLE));
         for ((store, before), after) in stores.iter().zip(before).zip(used()?) {
             results.rest(store.name(), (after - before).div_duration_f64(began.elapsed()), &usage::of(&store.pids())?);

@@ -85,7 +85,8 @@ impl Sample {
         let user: Duration = outcome.servers.iter().map(|usage| usage.user).sum();
         let system: Duration = outcome.servers.iter().map(|usage| usage.system).sum();
         let largest = outcome.servers.iter().map(|usage| usage.resident).max().unwrap_or(0);
-        let (processor, took) = (user + system, outcome.took.as_secs_f64());
+        let processor = user + system;
+        let took = outcome.took.as_secs_f64();
         Self {
             rate: tally.answers() as f64 / took,
             p50: quantile(&latencies, 0.5),
@@ -171,7 +172,8 @@ impl Spread {
     /// Spread of these values; `None` if there are none.
     pub(crate) fn of(mut figures: Vec<f64>) -> Option<Self> {
         figures.sort_by(f64::total_cmp);
-        let (least, most) = (*figures.first()?, *figures.last()?);
+        let least = *figures.first()?;
+        let most = *figures.last()?;
         let middle = figures.len() / 2;
         let median =
             if figures.len() % 2 == 1 { figures[middle] } else { f64::midpoint(figures[middle - 1], figures[middle]) };

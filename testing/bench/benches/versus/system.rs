@@ -13,9 +13,7 @@ use muster_e2e::etcd::Etcd;
 use crate::bare::Bare;
 use crate::cell::Cell;
 use crate::etcd;
-use crate::floor::{
-    Floor, {self},
-};
+use crate::floor::{self, Floor};
 use crate::muster::Muster;
 use crate::options::{Options, Route, Who};
 
@@ -131,7 +129,8 @@ impl System {
         if cell.route(options.route) == Route::Leader {
             targets.truncate(1);
         }
-        let (warm_up, measured) = (options.warm_up(), options.measured());
+        let warm_up = options.warm_up();
+        let measured = options.measured();
         Some(Job { targets, lanes: cell.connections(), requests, warm_up, measured })
     }
 
@@ -142,7 +141,8 @@ impl System {
             requests.build = etcd::put_many;
             requests.keys = keys.div_ceil(etcd::together(options.value_size));
         }
-        let (targets, measured) = (self.targets().await, Duration::from_secs_f64(FILL_EACH_WITHIN * keys as f64));
+        let targets = self.targets().await;
+        let measured = Duration::from_secs_f64(FILL_EACH_WITHIN * keys as f64);
         let keys = requests.keys;
         let job = Job { targets, lanes: 256, requests: vec![requests], warm_up: Duration::ZERO, measured };
         let tally = tokio::task::block_in_place(|| job.run_each_once())?;

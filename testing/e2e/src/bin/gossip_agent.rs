@@ -71,7 +71,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if flags.shouts {
         options.metadata = vec![b'm'; wire::MAX_METADATA].into();
     }
-    let (udp, tcp) = (UdpSocket::bind(flags.bind).await?, TcpListener::bind(flags.bind).await?);
+    let udp = UdpSocket::bind(flags.bind).await?;
+    let tcp = TcpListener::bind(flags.bind).await?;
     let (cluster, _) = Cluster::start(options, udp, tcp).await?;
     tell("ready", None);
     let mut events = cluster.events();

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! cargo run -p muster-e2e --release -- --seed 7 --minutes 2 --nodes 5
-//! cargo run -p muster-e2e --release -- --judge FOLDER/history.jsonl
+//! cargo run -p muster-e2e --release -- --check FOLDER/history.jsonl
 //! ```
 //!
 //! It needs root, `ip`, `nft`, `tc`, `ss` and the programs (`cargo build --release --workspace --bins`). `--disks` also
 //! needs `/dev/fuse`, and clock faults need Debian's `faketime`.
 //!
 //! Exit status 0 means no violation, 1 a violation, and 2 that the run was impossible. After a violation, the history
-//! and the logs are kept. With `--control`, the status is 0 if the judges find the deliberate defect, and 1 otherwise.
+//! and the logs are kept. With `--control`, the status is 0 if the checkers find the deliberate defect, and 1 otherwise.
 
 #![expect(clippy::print_stdout, reason = "a program that reports to a person")]
 
@@ -50,7 +50,7 @@ struct Options {
     /// Use only this fault; repeatable [default: all that are possible].
     #[arg(long)]
     fault: Vec<String>,
-    /// Introduce a deliberate defect in the clients, the disks or the operation of the cluster. The judges must find
+    /// Introduce a deliberate defect in the clients, the disks or the operation of the cluster. The checkers must find
     /// it.
     #[arg(long, value_parser = ["stale-reads", "twice-applied", "twice-unsaid", "unsynced", "minority"])]
     control: Option<String>,
@@ -60,24 +60,28 @@ struct Options {
     /// Keep the history and the logs of a successful run too.
     #[arg(long)]
     keep: bool,
-    /// Judge the history of an earlier run, without a new run.
+    /// Check the history of an earlier run, without a new run.
     #[arg(long)]
-    judge: Option<PathBuf>,
+    check: Option<PathBuf>,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    if let Some(history) = &options.judge {
+    if let Some(history) = &options.check {
         return match Record::load(history) {
-            Ok(record) => verdict(&checkers::judge(&record), None),
+            Ok(record) => verdict(&checkers::check(&record), None),
             Err(error) => unable(&format!("{}: {error}", history.display())),
         };
     }
     let length = Duration::from_secs_f64(options.minutes.clamp(0.0, 24.0 * 60.0) * 60.0);
     let control = options.control.as_deref().and_then(Control::named);
-    let (seed, nodes, disks, faults) = (options.seed, options.nodes.into(), options.disks, options.fault.clone());
-    let (keys, from) = (options.keys, options.from.clone());
+    let seed = options.seed;
+    let nodes = options.nodes.into();
+    let disks = options.disks;
+    let faults = options.fault.clone();
+    let keys = options.keys;
+    let from = options.from.clone();
     let plan = Plan { seed, length, nodes, disks, keys, from, faults, control };
     println!("seed {}, {} nodes, {:?}", plan.seed, plan.nodes, plan.length);
     let report = match run(&plan, &|line| println!("{line}")).await {
@@ -117,10 +121,10 @@ fn verdict(violations: &[checkers::Violation], control: Option<Control>) -> Exit
     let (well, told) = match control {
         None if violations.is_empty() => (true, "no violation"),
         None => (false, "acknowledged writes or other guarantees were violated"),
-        Some(control) if violations.iter().any(|violation| control.is_found_by(violation.judge)) => {
-            (true, "the judges found the deliberate defect")
+        Some(control) if violations.iter().any(|violation| control.is_found_by(violation.checker)) => {
+            (true, "the checkers found the deliberate defect")
         }
-        Some(_) => (false, "the judges did NOT find the deliberate defect"),
+        Some(_) => (false, "the checkers did NOT find the deliberate defect"),
     };
     println!("{told}");
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -73,7 +73,8 @@ fn indent(lines: &[String]) -> String {
 
 fn parse(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    let (mut inside, mut continued) = (false, false);
+    let mut inside = false;
+    let mut continued = false;
     for (number, line) in text.lines().enumerate() {
         if line.starts_with("```") {
             inside = line == "```console";

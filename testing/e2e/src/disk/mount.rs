@@ -193,7 +193,8 @@ impl Filesystem for Drive {
         _: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let (name, new) = (name.to_owned(), new.to_owned());
+        let name = name.to_owned();
+        let new = new.to_owned();
         self.perform(Kind::Name, move |parts| {
             answer(parts.platter().rename((parent.0, &name), (into.0, &new)), reply);
         });
@@ -309,7 +310,8 @@ impl Filesystem for Drive {
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let platter = self.0.platter();
-        let (all, free) = (platter.capacity / BLOCK, platter.free() / BLOCK);
+        let all = platter.capacity / BLOCK;
+        let free = platter.free() / BLOCK;
         reply.statfs(all, free, free, 1 << 20, 1 << 20, BLOCK as u32, 255, BLOCK as u32);
     }
 }

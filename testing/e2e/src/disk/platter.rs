@@ -152,7 +152,8 @@ impl Platter {
 
     pub(super) fn set_length(&mut self, number: u64, length: u64) -> Result<(), Errno> {
         let content = self.file(number)?;
-        let (before, length) = (content.bytes.len(), length as usize);
+        let before = content.bytes.len();
+        let length = length as usize;
         let at = length.min(before);
         let undo = Undo::Bytes { at, old: content.bytes[at..].to_vec(), length: before };
         content.resize(length);
@@ -289,7 +290,8 @@ impl Platter {
 
     /// All files and folders with their paths.
     fn places(&self) -> Vec<(PathBuf, u64)> {
-        let (mut places, mut next) = (Vec::new(), vec![(PathBuf::new(), TOP)]);
+        let mut places = Vec::new();
+        let mut next = vec![(PathBuf::new(), TOP)];
         while let Some((path, number)) = next.pop() {
             if let Some(Node::Folder(names)) = self.nodes.get(&number) {
                 next.extend(names.iter().map(|(name, number)| (path.join(name), *number)));
@@ -353,7 +355,8 @@ mod tests {
 
     #[test]
     fn a_torn_write_leaves_whole_sectors() {
-        let (mut torn, mut whole) = (0, 0);
+        let mut torn = 0;
+        let mut whole = 0;
         for seed in 0..50 {
             let mut disk = Platter::new(1 << 20);
             let number = disk.create(TOP, name("file"), file()).unwrap();

@@ -19,7 +19,7 @@ pub struct Trouble {
     pub reads_fail: bool,
     /// Writes fail with EIO.
     pub writes_fail: bool,
-    /// Syncs report success without doing anything. Used only as a control: the judges must find the lost writes.
+    /// Syncs report success without doing anything. Used only as a control: the checkers must find the lost writes.
     pub lies: bool,
     /// A power failure at a sync. Resetting this to `None` cancels all waiting calls with EIO. So the process, which
     /// must have been killed, can end.

@@ -34,7 +34,8 @@ pub(super) fn encode(method: Method, message: &[u8], earlier: u32, into: &mut Ve
         frame(SETTINGS, ACK, 0, &[], into);
         frame(WINDOW_UPDATE, 0, 0, &WINDOW.to_be_bytes(), into);
     }
-    let (stream, path) = (2 * earlier + 1, method.grpc_path().as_bytes());
+    let stream = 2 * earlier + 1;
+    let path = method.grpc_path().as_bytes();
     // HPACK: `:method: POST`, `:scheme: http` and the path. The first call adds the other fields to the server's table.
     let others: &[u8] = match earlier {
         0 => b"\x41\x09localhost\x5f\x10application/grpc\x40\x02te\x08trailers",
@@ -57,7 +58,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8], into: &mut Vec<u8>) {
 /// Parses frames up to the end of a call; `None` while it is incomplete. A call that fails has no message, so a message
 /// counts as status 200.
 pub(super) fn parse(bytes: &[u8]) -> Result<Option<Answer>, Malformed> {
-    let (mut length, mut body) = (0, 0);
+    let mut length = 0;
+    let mut body = 0;
     while let Some(&[high, middle, low, kind, flags, ..]) = bytes[length..].first_chunk::<HEAD>() {
         let payload = u32::from_be_bytes([0, high, middle, low]) as usize;
         length += HEAD + payload;

@@ -13,9 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-use super::answer::{
-    Answer, {self},
-};
+use super::answer::{self, Answer};
 use super::requests::{Operation, Request, key_of};
 use super::{Job, Requests, Tally, grpc};
 
@@ -81,7 +79,8 @@ impl Lane {
 
     /// Sends requests until `end`. Counts successes only if the request was sent after `begin`.
     pub(super) async fn run(mut self, begin: Instant, end: Instant, draw: Draw) {
-        let (mut value, mut bytes) = (Vec::new(), Vec::new());
+        let mut value = Vec::new();
+        let mut bytes = Vec::new();
         for turn in (0..self.connections.len()).cycle() {
             if let Draw::Paced(pause, stop) = &draw {
                 // With equal pauses, all lanes would send at once.
@@ -110,7 +109,8 @@ impl Lane {
             }
             let connection = &mut self.connections[turn];
             let result = connection.exchange(&request, &mut bytes).await;
-            let (latency, to) = (sent.elapsed(), connection.to);
+            let latency = sent.elapsed();
+            let to = connection.to;
             let failure = match &result {
                 Ok(answer) if (200..300).contains(&answer.status) && answer.body >= requests.least_body() => None,
                 Ok(answer) => Some(format!("{to}: status {}, {}", answer.status, connection.body(answer))),

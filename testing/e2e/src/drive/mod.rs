@@ -79,10 +79,14 @@ impl Job {
         let end = begin + self.measured;
         let workers = self.spawn(begin, end, &Draw::Any);
         thread::sleep(begin.saturating_duration_since(Instant::now()));
-        let (since, before) = (Instant::now(), usage::of(watched)?);
-        let (own_before, written_before) = (usage::own()?, usage::written(&env::temp_dir()));
+        let since = Instant::now();
+        let before = usage::of(watched)?;
+        let own_before = usage::own()?;
+        let written_before = usage::written(&env::temp_dir());
         thread::sleep(end.saturating_duration_since(Instant::now()));
-        let (took, after, own_after) = (since.elapsed(), usage::of(watched)?, usage::own()?);
+        let took = since.elapsed();
+        let after = usage::of(watched)?;
+        let own_after = usage::own()?;
         let written = usage::written(&env::temp_dir()).zip(written_before).map(|(after, before)| after - before);
         // The counter stands still if the device's statistics are turned off.
         let written = written.filter(|bytes| *bytes > 0);
@@ -121,7 +125,9 @@ impl Job {
         let threads = cores.min(self.lanes).max(1);
         let session = Session::new(Uuid::new_v4().as_u128());
         let one = |thread| {
-            let (job, draw, session) = (self.clone(), draw.clone(), session.clone());
+            let job = self.clone();
+            let draw = draw.clone();
+            let session = session.clone();
             thread::spawn(move || job.run_lanes((thread..job.lanes).step_by(threads), begin, end, &draw, &session))
         };
         (0..threads).map(one).collect()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 /// 60 s. A longer latency counts as 60 s.
-const LONGEST_NS: u64 = 60_000_000_000;
+const MAX_NS: u64 = 60_000_000_000;
 /// One hour. Later requests count for its last second, so that the memory is bounded.
 const SECONDS: u64 = 3_600;
 
@@ -26,7 +26,7 @@ impl Tally {
     pub(super) fn answered(&mut self, sent: Duration, latency: Duration) {
         let second = sent.as_secs().min(SECONDS - 1) as usize;
         self.extend_to(second + 1);
-        self.seconds[second].saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(LONGEST_NS));
+        self.seconds[second].saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(MAX_NS));
     }
 
     pub(super) fn failed(&mut self, what: String) {
@@ -86,6 +86,6 @@ impl Tally {
 
 /// From 1 µs with two significant digits: this takes 11 KB and has an error below 1 %.
 fn empty() -> Latencies {
-    let latencies = Histogram::new_with_bounds(1_000, LONGEST_NS, 2);
+    let latencies = Histogram::new_with_bounds(1_000, MAX_NS, 2);
     latencies.expect("1,000 is at least 1 and half of the longest at most")
 }

@@ -15,7 +15,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let nodes = world.shuffled();
         let (one, other) = nodes.split_at(nodes.len() / 2);
-        let (left, right) = (one[0], other[0]);
+        let left = one[0];
+        let right = other[0];
         let on_both = |owners: &[usize]| owners.contains(&left) && owners.iter().any(|owner| other.contains(owner));
         let keys = Key::some(world, KEYS, on_both).await?;
         wall_between(world, one, other, Kind::All)?;

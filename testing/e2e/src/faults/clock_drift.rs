@@ -6,16 +6,14 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 
 use super::{Injected, Injecting};
-use crate::clock::{
-    ReportedTime, Shift, {self},
-};
+use crate::clock::{self, ReportedTime, Shift};
 use crate::cluster::SOON;
 use crate::torture::World;
 
 /// 5 ms between two steps: short enough for the clock to appear to run evenly.
 const STEP: Duration = Duration::from_millis(5);
 /// 200 ms between two checks of the reported times.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// 1 s: an offset that a `Date` header always reveals.
 const PLAIN: Duration = Duration::from_secs(1);
 
@@ -37,7 +35,8 @@ pub(super) fn inject_all(world: &mut World, hold: Duration) -> Injecting<'_> {
 
 async fn drift(world: &mut World, hold: Duration, nodes: Vec<usize>) -> Result<Injected, String> {
     let fast: Vec<bool> = nodes.iter().map(|_| world.chance.random_bool(0.5)).collect();
-    let (since, mut looked) = (Instant::now(), Instant::now());
+    let since = Instant::now();
+    let mut looked = Instant::now();
     let mut reported: Vec<Option<ReportedTime>> = vec![None; nodes.len()];
     let plain = |reported: &ReportedTime| reported.is_wrong() && reported.shift().size() > PLAIN;
     while since.elapsed() < hold || reported.iter().any(|reported| !reported.as_ref().is_some_and(plain)) {
@@ -49,7 +48,7 @@ async fn drift(world: &mut World, hold: Duration, nodes: Vec<usize>) -> Result<I
             world.clock(*node)?.set(if *fast { Shift::Ahead(gone) } else { Shift::Behind(gone / 2) });
         }
         tokio::time::sleep(STEP).await;
-        if looked.elapsed() > LOOK {
+        if looked.elapsed() > POLL_INTERVAL {
             for (node, reported) in nodes.iter().zip(&mut reported) {
                 *reported = clock::ask(&world.http, &world.cluster.nodes[*node]).await;
             }

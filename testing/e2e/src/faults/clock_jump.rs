@@ -7,15 +7,13 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{Injected, Injecting};
-use crate::clock::{
-    Shift, {self},
-};
+use crate::clock::{self, Shift};
 use crate::cluster::SOON;
 use crate::torture::World;
 use crate::until;
 
 /// 2 s: a `Date` has a resolution of whole seconds and would hide a smaller jump.
-const LEAST: f64 = 2.0;
+const MIN_JUMP: f64 = 2.0;
 const YEAR: f64 = 365.0 * 86_400.0;
 
 /// Affects one node.
@@ -39,7 +37,7 @@ pub(super) fn inject_all(world: &mut World, hold: Duration) -> Injecting<'_> {
 
 /// A random offset. Hours are as likely as seconds and months.
 pub(super) fn any(world: &mut World) -> Shift {
-    let by = Duration::from_secs_f64(world.chance.random_range(LEAST.ln()..YEAR.ln()).exp());
+    let by = Duration::from_secs_f64(world.chance.random_range(MIN_JUMP.ln()..YEAR.ln()).exp());
     if world.chance.random_bool(0.5) { Shift::Ahead(by) } else { Shift::Behind(by) }
 }
 

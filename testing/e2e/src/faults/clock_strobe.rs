@@ -7,9 +7,7 @@ use rand::RngExt;
 
 use super::clock_jump::any;
 use super::{Injected, Injecting};
-use crate::clock::{
-    Shift, {self},
-};
+use crate::clock::{self, Shift};
 use crate::cluster::SOON;
 use crate::torture::World;
 
@@ -32,7 +30,8 @@ pub(super) fn inject_all(world: &mut World, hold: Duration) -> Injecting<'_> {
 async fn strobe(world: &mut World, hold: Duration, nodes: Vec<usize>) -> Result<Injected, String> {
     let shifts: Vec<Shift> = nodes.iter().map(|_| any(world)).collect();
     let mut seen = vec![(false, false); nodes.len()];
-    let (since, mut jumps) = (Instant::now(), 0);
+    let since = Instant::now();
+    let mut jumps = 0;
     while since.elapsed() < hold || seen.iter().any(|seen| *seen != (true, true)) {
         if since.elapsed() > hold + SOON {
             return Err(format!(

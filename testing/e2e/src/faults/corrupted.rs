@@ -13,7 +13,8 @@ use crate::wire::{Flip, Flips, Trouble};
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let (victim, one_in) = (world.victim().await?, world.chance.random_range(5..100));
+        let victim = world.victim().await?;
+        let one_in = world.chance.random_range(5..100);
         let on = format!("{}, one packet in {one_in}", world.names(&[victim]));
         let before = noticed(world)?;
         let flips = Flips { one_in, kind: Flip::Noticed, spared: world.net.host() };
@@ -44,7 +45,8 @@ fn bad_packets(namespace: &str) -> Result<u64, String> {
 /// Finds a counter. One line contains the names, the next line the values.
 fn counter(text: &str, of: &str, name: &str) -> Option<u64> {
     let mut lines = text.lines().filter(|line| line.starts_with(of)).map(str::split_whitespace);
-    let (names, values) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let values = lines.next()?;
     names.zip(values).find_map(|(known, value)| (known == name).then(|| value.parse().ok())?)
 }
 

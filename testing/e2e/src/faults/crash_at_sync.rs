@@ -19,7 +19,8 @@ const SYNCS: u64 = 12;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let (sync, done) = (world.chance.random_range(1..=SYNCS), world.chance.random_bool(0.5));
+        let sync = world.chance.random_range(1..=SYNCS);
+        let done = world.chance.random_bool(0.5);
         let crash_point = CrashPoint { sync, done, but: None };
         let torn = world.chance.random_bool(0.5);
         let before = world.cluster.nodes[victim].process.pid();
@@ -37,7 +38,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         if world.cluster.nodes[victim].process.pid() == before {
             return Err("the same process".to_owned());
         }
-        let (side, path) = (if crash_point.done { "after" } else { "before" }, died.path.display());
+        let side = if crash_point.done { "after" } else { "before" };
+        let path = died.path.display();
         let evidence = format!("just {side} sync {} of {path}: {}", crash_point.sync, told(lost));
         Ok(Injected { on: world.names(&[victim]), evidence })
     })

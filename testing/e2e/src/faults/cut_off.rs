@@ -14,7 +14,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let url = world.cluster.nodes[victim].url("/livez");
         let answer = world.http.get(url).within(Duration::from_millis(300)).send().await;
         world.net.heal(victim);
-        let (on, evidence) = (world.names(&[victim]), format!("no answer{}", without?));
+        let on = world.names(&[victim]);
+        let evidence = format!("no answer{}", without?);
         answer
             .is_err()
             .then_some(Injected { on, evidence })

@@ -17,7 +17,8 @@ const KEYS: usize = 32;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let keys = Key::some(world, KEYS, |_| true).await?;
-        let (leader, owner) = (world.leader().await?, world.victim().await?);
+        let leader = world.leader().await?;
+        let owner = world.victim().await?;
         let other = world.one_of(&world.others(&[owner]));
         let new = world.add().ok_or("no spare machine")?;
         let victim = if world.chance.random_bool(0.3) { new } else { owner };
@@ -40,7 +41,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             // The new node answers from its own copy if it owns the key.
             key.has(world, new, "one", &[OLD]).await?;
         }
-        let (on, name) = (world.names(&[victim]), world.names(&[new]));
+        let on = world.names(&[victim]);
+        let name = world.names(&[new]);
         leaves(world, other, id).await?;
         replicates(world, other, id, false).await?;
         world.remove_last();

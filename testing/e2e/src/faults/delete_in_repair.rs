@@ -19,7 +19,8 @@ const PACE: Duration = Duration::from_millis(100);
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let (id, others) = (world.cluster.nodes[victim].id(&world.http).await, world.others(&[victim]));
+        let id = world.cluster.nodes[victim].id(&world.http).await;
+        let others = world.others(&[victim]);
         let other = world.one_of(&others);
         let keys = Key::some(world, 2 * EARLY + LATE, |owners| owners.contains(&victim)).await?;
         let (late, early) = keys.split_at(LATE);

@@ -27,7 +27,8 @@ async fn refused(world: &World) -> u64 {
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let (victim, one_in) = (world.victim().await?, world.chance.random_range(5..100));
+        let victim = world.victim().await?;
+        let one_in = world.chance.random_range(5..100);
         let on = format!("{}, one packet in {one_in}", world.names(&[victim]));
         let flips = Flips { one_in, kind: Flip::Unnoticed, spared: world.net.host() };
         let trouble = Trouble { flips: Some(flips), ..Trouble::default() };

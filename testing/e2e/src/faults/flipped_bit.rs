@@ -56,7 +56,7 @@ pub(super) fn damage_one(world: &mut World, node: usize, change: Change) -> Resu
     Err("there is no data to damage".to_owned())
 }
 
-/// Starts the damaged node and describes its reaction. The judges check the data that it serves.
+/// Starts the damaged node and describes its reaction. The checkers check the data that it serves.
 pub(super) async fn start_damaged(world: &mut World, node: usize, file: &std::path::Path) -> Result<String, String> {
     world.cluster.nodes[node].spawn();
     let ready = until(SOON, async || {
@@ -68,7 +68,7 @@ pub(super) async fn start_damaged(world: &mut World, node: usize, file: &std::pa
         world.cluster.nodes[node].ready().await;
         world.found_at(node);
         // Read all data from the node, which may make it stop. Then read every key that was ever written, and record
-        // the answers for the judges.
+        // the answers for the checkers.
         let read = match world.copy(node).await {
             Ok(_) => world.show(node).await,
             Err(why) => Err(why),

@@ -20,9 +20,11 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let others = world.others(&[victim]);
-        let (through, at) = (world.one_of(&others), world.one_of(&others));
+        let through = world.one_of(&others);
+        let at = world.one_of(&others);
         let flood = Flood::write(world, through, KEYS).await?;
-        let (remover, reader) = (world.prober(through), world.prober(at));
+        let remover = world.prober(through);
+        let reader = world.prober(at);
         flood.read(&reader, Freshness::Linearizable).await;
         let dies = world.chance.random_bool(0.5).then(|| AMID.mul_f64(world.chance.random_range(0.0..1.0)));
         let done = Cell::new(false);

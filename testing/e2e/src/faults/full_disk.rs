@@ -47,7 +47,8 @@ fn fill_up(world: &mut World, hold: Duration, left: u64) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let led = world.leader().await? == victim;
-        let (folder, aside) = (world.cluster.nodes[victim].dir().to_owned(), world.cluster.folder("aside"));
+        let folder = world.cluster.nodes[victim].dir().to_owned();
+        let aside = world.cluster.folder("aside");
         world.cluster.nodes[victim].kill();
         replace(&folder, &aside).map_err(|error| error.to_string())?;
         system("mount", &["-t", "tmpfs", "-o", SIZE, "none"], &folder)?;
@@ -92,7 +93,8 @@ async fn on_its_own(
     if !wrote || has.await.is_none() {
         return Err("a key written through the node is missing".to_owned());
     }
-    let (ballast, process) = (folder.join("ballast"), world.cluster.nodes[victim].process.pid());
+    let ballast = folder.join("ballast");
+    let process = world.cluster.nodes[victim].process.pid();
     let filled = fill(&ballast, left).map_err(|error| error.to_string())?;
     let said = until(SOON, async || is_full(world, victim).await.filter(|full| *full));
     let said = said.await.is_some();

@@ -28,7 +28,8 @@ const FINISHED: &str = "finished an interrupted change of the voters";
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let (joint, mut met) = (finished(world), Vec::new());
+        let joint = finished(world);
+        let mut met = Vec::new();
         for _ in 0..TRIES {
             let told = if world.all().len() < SEATS {
                 join_and_leave(world, hold).await?

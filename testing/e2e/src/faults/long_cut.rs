@@ -16,7 +16,7 @@ use crate::until;
 /// 40 MiB: more than two log segments (only whole ones are purged) and the entries kept after the last snapshot.
 const ENOUGH: usize = 40 << 20;
 /// 4 s: a node checks four times in this period whether a snapshot is due.
-const LEAST: Duration = Duration::from_secs(4);
+const MIN_CUT: Duration = Duration::from_secs(4);
 /// 60 s for something that usually takes a few seconds.
 const WITHIN: Duration = Duration::from_secs(60);
 /// 4 Mbit/s: slower than the writes, but some data always gets through.
@@ -30,7 +30,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.follower().await?;
         let received = |world: &World| world.cluster.nodes[victim].process.whole_log().matches(RECEIVES).count();
-        let (before, ways) = (received(world), ["cut off", "asleep", "stopped", "slow"]);
+        let before = received(world);
+        let ways = ["cut off", "asleep", "stopped", "slow"];
         let way = ways[world.chance.random_range(0..ways.len())];
         // Version 2.3.0 keeps its log for half a minute for a follower that does not answer.
         let way = if world.earlier.is_empty() { way } else { "stopped" };
@@ -40,14 +41,15 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             "slow" => world.net.narrow(victim, NARROW, LATE)?,
             _ => drop(world.cluster.nodes[victim].stop().await),
         }
-        let (since, mut ballast) = (Instant::now(), Ballast::default());
+        let since = Instant::now();
+        let mut ballast = Ballast::default();
         let others = world.others(&[victim]);
         let through = world.one_of(&others);
         // Earlier releases do not report their log indices. For them, the snapshot is the only evidence.
         let tell: Vec<usize> = others.iter().copied().filter(|node| !world.earlier.contains(node)).collect();
         let left = until(SOON, async || index(world, &tell, "last_log").await).await.map_or(u64::MAX, |(_, last)| last);
         let gone = async |world: &World| index(world, &tell, "purged").await.is_some_and(|(least, _)| least > left);
-        while ballast.bytes < ENOUGH || since.elapsed() < LEAST.max(hold) || !gone(world).await {
+        while ballast.bytes < ENOUGH || since.elapsed() < MIN_CUT.max(hold) || !gone(world).await {
             if since.elapsed() > WITHIN {
                 break;
             }
@@ -80,7 +82,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
 /// Minimum and maximum of a log index that these nodes report; `None` unless all of them answer.
 async fn index(world: &World, nodes: &[usize], which: &str) -> Option<(u64, u64)> {
     let series = format!("muster_raft_{which}_index");
-    let (mut least, mut greatest) = (u64::MAX, 0);
+    let mut least = u64::MAX;
+    let mut greatest = 0;
     for &node in nodes {
         let index = world.cluster.nodes[node].metric(&world.http, &series).await?;
         (least, greatest) = (least.min(index), greatest.max(index));

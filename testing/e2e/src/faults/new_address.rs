@@ -40,7 +40,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             let member = members.members.iter().find(|member| member.id == id)?;
             member.http.starts_with(&format!("{address}:")).then_some(())
         });
-        let (on, evidence) = (world.names(&[victim]), format!("known at its new address {address}, assigned {way}"));
+        let on = world.names(&[victim]);
+        let evidence = format!("known at its new address {address}, assigned {way}");
         known
             .await
             .map(|()| Injected { on, evidence })

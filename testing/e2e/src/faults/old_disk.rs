@@ -14,7 +14,8 @@ use crate::until;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.follower().await?;
-        let (folder, backup) = (world.cluster.nodes[victim].dir().to_owned(), world.cluster.folder("backup"));
+        let folder = world.cluster.nodes[victim].dir().to_owned();
+        let backup = world.cluster.folder("backup");
         let before = world.cluster.nodes[victim].id(&world.http).await;
         world.cluster.nodes[victim].process.pause();
         // The copy must be consistent. While the process runs, a change could be in one file but not yet in another.

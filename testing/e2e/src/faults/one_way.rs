@@ -5,9 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{Injecting, hold_walls_around};
-use crate::firewall::{
-    Kind, {self},
-};
+use crate::firewall::{self, Kind};
 use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {

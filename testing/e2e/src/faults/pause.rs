@@ -13,7 +13,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let without = hold_without(world, victim, hold).await;
         let stopped = is_stopped(world, victim);
         world.cluster.nodes[victim].process.resume();
-        let (on, evidence) = (world.names(&[victim]), format!("state T{}", without?));
+        let on = world.names(&[victim]);
+        let evidence = format!("state T{}", without?);
         stopped.then_some(Injected { on, evidence }).ok_or_else(|| "the process was not paused".to_owned())
     })
 }

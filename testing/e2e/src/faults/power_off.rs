@@ -13,7 +13,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         world.net.power_off(victim);
         let url = world.cluster.nodes[victim].url("/livez");
         let answer = world.http.get(url).within(Duration::from_millis(300)).send().await;
-        let (before, ran) = (world.cluster.nodes[victim].process.pid(), world.cluster.nodes[victim].is_running());
+        let before = world.cluster.nodes[victim].process.pid();
+        let ran = world.cluster.nodes[victim].is_running();
         world.cluster.nodes[victim].kill();
         let without = hold_without(world, victim, hold).await;
         world.net.power_on(victim);

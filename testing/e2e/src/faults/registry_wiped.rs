@@ -13,7 +13,8 @@ use crate::until;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let (leader, victim) = (world.leader().await?, world.follower().await?);
+        let leader = world.leader().await?;
+        let victim = world.follower().await?;
         let before = cluster_id(world, leader).await.ok_or("the leader is in no cluster")?;
         world.cluster.registry.process.kill();
         world.cluster.registry.wipe();

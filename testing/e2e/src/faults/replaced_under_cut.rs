@@ -12,7 +12,8 @@ use crate::until;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let nodes = world.shuffled();
-        let (alone, others) = (nodes[0], world.others(&[nodes[0]]));
+        let alone = nodes[0];
+        let others = world.others(&[nodes[0]]);
         wall_between(world, &[alone], &others, Kind::All)?;
         tokio::time::sleep(hold / 2).await;
         let lost = world.one_of(&others);

@@ -11,7 +11,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let status = world.cluster.nodes[victim].stop().await;
         tokio::time::sleep(hold / 4).await;
         world.start(victim).await;
-        let (on, evidence) = (world.names(&[victim]), format!("{status}"));
+        let on = world.names(&[victim]);
+        let evidence = format!("{status}");
         status.success().then_some(Injected { on, evidence: evidence.clone() }).ok_or(evidence)
     })
 }

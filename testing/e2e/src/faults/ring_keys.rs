@@ -1,4 +1,4 @@
-//! Keys of the ring that a fault writes and checks by itself. The judges do not see them, because they expect majorities.
+//! Keys of the ring that a fault writes and checks by itself. The checkers do not see them, because they expect majorities.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +26,8 @@ pub(super) struct Key(String);
 impl Key {
     /// Finds new keys whose owners fit, and stores [`OLD`] at all their owners.
     pub(super) async fn some(world: &World, count: usize, fit: impl Fn(&[usize]) -> bool) -> Result<Vec<Self>, String> {
-        let (mut keys, now) = (Vec::new(), world.recorder.now());
+        let mut keys = Vec::new();
+        let now = world.recorder.now();
         for number in 0..100 * count {
             let key = Self(format!("fault/{now}/{number}"));
             let names = patiently(async || key.owners(world, 0).await).await?.owners;

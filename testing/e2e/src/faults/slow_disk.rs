@@ -29,7 +29,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         }
         let slowed = slowed(world) - before;
         let evidence = format!("{slowed} syncs took {slow:?} longer");
-        let (on, without) = (world.names(&victims), without.map_err(|why| format!("{why} ({evidence})"))?);
+        let on = world.names(&victims);
+        let without = without.map_err(|why| format!("{why} ({evidence})"))?;
         let evidence = format!("{evidence}{without}");
         (slowed > 0).then_some(Injected { on, evidence }).ok_or_else(|| "nothing was synced".to_owned())
     })

@@ -7,7 +7,9 @@ use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let (since, mut done, mut refused) = (Instant::now(), 0, String::new());
+        let since = Instant::now();
+        let mut done = 0;
+        let mut refused = String::new();
         while since.elapsed() < hold || done == 0 {
             let leader = world.leader().await?;
             let next = world.one_of(&world.others(&[leader]));

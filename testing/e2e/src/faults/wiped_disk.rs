@@ -15,7 +15,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         tokio::time::sleep(hold / 4).await;
         world.start(victim).await;
         let after = world.cluster.nodes[victim].id(&world.http).await;
-        let (on, evidence) = (world.names(&[victim]), format!("identity changed from {before} to {after}"));
+        let on = world.names(&[victim]);
+        let evidence = format!("identity changed from {before} to {after}");
         (before != after).then_some(Injected { on, evidence }).ok_or_else(|| "the same identity".to_owned())
     })
 }

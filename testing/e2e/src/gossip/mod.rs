@@ -108,7 +108,8 @@ pub fn detection(seen: &[Seen], victim: usize, since: Duration, survivors: &BTre
         (last.what == What::Failed && last.at >= since).then_some(last.at)
     };
     let all: Vec<Duration> = survivors.iter().map(|by| gave_up(*by)).collect::<Option<_>>()?;
-    let (failed, known) = (*all.iter().min()?, *all.iter().max()?);
+    let failed = *all.iter().min()?;
+    let known = *all.iter().max()?;
     let suspicions = of().filter(|seen| seen.what == What::Suspected && seen.at >= since);
     // A failure may be reported without a previous suspicion. Then both times are the same.
     let suspected = suspicions.map(|seen| seen.at).min().unwrap_or(failed).min(failed);

@@ -11,9 +11,7 @@ use muster_cluster::keyring::{KEY_LEN, Key, encode_key};
 use tempfile::TempDir;
 
 use super::{Detection, FalsePositives, Seen, Settings, What, detection, false_positives, joined};
-use crate::drive::usage::{
-    Usage, {self},
-};
+use crate::drive::usage::{self, Usage};
 use crate::netns::Net;
 
 /// The port of every agent.
@@ -210,7 +208,8 @@ impl Agents {
     /// # Errors
     /// On a timeout.
     pub fn revive(&mut self, victims: usize) -> Result<Duration, String> {
-        let (left, again) = (self.count() - victims, now());
+        let left = self.count() - victims;
+        let again = now();
         (left..self.count()).try_for_each(|agent| self.spawn(agent)).map_err(|error| error.to_string())?;
         let ready =
             self.wait("the restarted agents are ready", |agents| agents.ready().filter(|ready| *ready > again))?;

@@ -83,7 +83,8 @@ impl Flood {
         let flood = Self { prefix: format!("flood/{}/", world.recorder.now()), keys };
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
-            let (worker, flood) = (world.prober(node), flood.clone());
+            let worker = world.prober(node);
+            let flood = flood.clone();
             writers.spawn(async move {
                 for n in (writer..keys).step_by(WRITERS) {
                     let mut tries = 0;

@@ -24,7 +24,7 @@ pub(super) const SERVER_GIVES_UP: &str = "2s";
 /// defect.
 const WRONG_SERVER_GIVES_UP: &str = "200ms";
 pub(super) const GIVE_UP: Duration = Duration::from_secs(3);
-/// 10 ms between two operations. The judges need concurrent operations, not a high load.
+/// 10 ms between two operations. The checkers need concurrent operations, not a high load.
 const PACE: Duration = Duration::from_millis(10);
 
 /// Client endpoints of the nodes, which may change.
@@ -134,7 +134,7 @@ pub(super) async fn send(http: &Http, endpoint: &str, call: &Call, patience: &st
     };
     let request = match call {
         Call::Put { key, value, condition, again } => {
-            // The type identifies the value, so that a judge can check that both belong together.
+            // The type identifies the value, so that a checker can check that both belong together.
             let put = http.put(format!("{endpoint}/kv/{key}"), value.clone()).header("content-type", type_of(value));
             keyed(conditional(put, condition), again)
         }

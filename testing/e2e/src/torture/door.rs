@@ -90,7 +90,9 @@ impl Door for HttpDoor {
     }
 
     async fn send(&self, node: usize, ask: &Ask) -> Reply {
-        let (http, url, ttl) = (&self.http, |path: &str| self.url(node, path), Span(TTL));
+        let http = &self.http;
+        let url = |path: &str| self.url(node, path);
+        let ttl = Span(TTL);
         let call = match ask {
             Ask::Txn(expected, writes) => {
                 let write = |(key, value): &(String, Option<String>)| match value {

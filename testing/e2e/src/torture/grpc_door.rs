@@ -91,7 +91,8 @@ impl Door for GrpcDoor {
 }
 
 async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
-    let (ttl, number) = (TTL.as_secs() as i64, |lease: &LeaseId| lease.0.get() as i64);
+    let ttl = TTL.as_secs() as i64;
+    let number = |lease: &LeaseId| lease.0.get() as i64;
     let lease = |id: i64| LeaseId(NonZeroU64::new(id as u64).expect("a lease has an id"));
     Ok(match ask {
         Ask::Txn(expected, writes) => {

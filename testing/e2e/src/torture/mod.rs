@@ -3,7 +3,7 @@
 //! ```text
 //! Plan ──> World: machines on a switch, a node on each    Worker: clients, driven by a seeded Script ──> Recorder
 //!            └─ faults/, in a random order from the seed  watch: which nodes claim to lead ──────────────────┘
-//!                                                                                         Record ──> judges/
+//!                                                                                         Record ──> checkers/
 //! ```
 
 pub(crate) mod ballast;

@@ -1,6 +1,6 @@
 //! Checks that every node remembers recent idempotency keys. Acknowledged writes are sent again through every node,
 //! while each voter leads in turn. Nodes do not show the remembered keys, only their effect on the answers. The retries
-//! are recorded, and the judge `once` compares them with the first answers.
+//! are recorded, and the checker `once` compares them with the first answers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

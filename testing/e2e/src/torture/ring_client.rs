@@ -120,9 +120,11 @@ impl RingExecutor for RingWorker {
     async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingAnswer {
         let began = self.now();
         let reply = self.send(asked, key, write.as_ref()).await;
-        let (ended, answer) = (self.now(), self.answer(key, write.as_ref(), reply));
+        let ended = self.now();
+        let answer = self.answer(key, write.as_ref(), reply);
         let asked = matches!(self.worker.way, Way::Plain(..)).then_some(asked);
-        let (client, key) = (self.worker.number, key.to_owned());
+        let client = self.worker.number;
+        let key = key.to_owned();
         let done = RingOperation { client, asked, began, ended, key, write, answer: answer.clone() };
         self.worker.recorder.so_far().ring.push(done);
         answer
@@ -230,7 +232,8 @@ pub(super) async fn read_all(world: &mut World) -> Result<(), String> {
         while let Some(key) = differing.last() {
             let mut copies = Vec::new();
             for &node in &running {
-                let (http, endpoint) = (&world.http, world.addresses.of(node));
+                let http = &world.http;
+                let endpoint = world.addresses.of(node);
                 // An owner answers from its own copy.
                 let copy = match plain(http, &endpoint, key, None, None, Consistency::One).await {
                     // Each owner removes old deletes by itself, and sooner or later than the others.

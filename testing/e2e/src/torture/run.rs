@@ -1,4 +1,4 @@
-//! A run: starts a cluster and clients, injects one fault after another, and lets the judges examine the record.
+//! A run: starts a cluster and clients, injects one fault after another, and lets the checkers examine the record.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 
 use muster_client::Client;
 use muster_test_support::checkers::live::RESUMES_WITHIN;
-use muster_test_support::checkers::{
-    Violation, served, {self},
-};
+use muster_test_support::checkers::{self, Violation, served};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::coordination;
 use muster_test_support::history::operation::{Call, Freshness};
@@ -34,9 +32,7 @@ use super::standing::standings;
 use super::watch::watch;
 use super::world::World;
 use crate::clock::Clock;
-use crate::faults::{
-    Context, Fault, {self},
-};
+use crate::faults::{self, Context, Fault};
 use crate::process::BY_ITSELF;
 
 /// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its own.
@@ -64,7 +60,7 @@ pub struct Plan {
     pub keys: bool,
     /// Folder with the programs of an earlier release, if all nodes start with that release.
     pub from: Option<PathBuf>,
-    /// A deliberate defect that the judges must find.
+    /// A deliberate defect that the checkers must find.
     pub control: Option<Control>,
 }
 
@@ -73,7 +69,7 @@ pub struct Plan {
 pub struct Report {
     /// The record.
     pub record: Record,
-    /// Violations found by the judges.
+    /// Violations found by the checkers.
     pub violations: Vec<Violation>,
     /// Log of each process, by name.
     pub logs: Vec<(String, String)>,
@@ -91,7 +87,9 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     let library = Clock::library();
     // Every fourth seed runs without a registry, unless a named fault requires one.
     let registry = !plan.seed.is_multiple_of(4) || faults::need_registry(&plan.faults);
-    let (disks, clocks, earlier) = (plan.disks, library.is_ok(), plan.from.is_some());
+    let disks = plan.disks;
+    let clocks = library.is_ok();
+    let earlier = plan.from.is_some();
     let context = Context { nodes: plan.nodes, registry, disks, clocks, earlier };
     // Check the names before starting a cluster.
     faults::chosen(&plan.faults, context).map_err(|why| with_reason(why, &library))?;
@@ -115,11 +113,13 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     let clients = Clients::start(&world, plan).await;
     let since = Instant::now();
     let mut deck: Vec<Fault> = Vec::new();
-    let (mut gave_up, mut violations) = (None, Vec::new());
+    let mut gave_up = None;
+    let mut violations = Vec::new();
     // Each fault gets its own random generator. How often a fault draws depends on timing, and must not influence the
     // following faults. The clients use other seeds too.
     let mut order = StdRng::seed_from_u64(plan.seed.rotate_left(32));
-    let (mut dealt, named) = (0, if plan.faults.is_empty() { 0 } else { catalogue.len() });
+    let mut dealt = 0;
+    let named = if plan.faults.is_empty() { 0 } else { catalogue.len() };
     while (since.elapsed() < plan.length || dealt < named) && gave_up.is_none() {
         if deck.is_empty() {
             // Use every fault once before repeating any.
@@ -136,14 +136,14 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
             Err(what) => {
                 // Remove an unfinished partition, so that it does not influence the final state of the nodes.
                 faults::open_walls(&world);
-                violations.push(Violation { judge: "faults", what });
+                violations.push(Violation { checker: "faults", what });
                 break;
             }
         };
         gave_up = injection.recovered.is_none().then(|| injection.fault.clone());
         world.recorder.so_far().injections.push(injection);
         if plan.control.is_some() {
-            // Check the record now, so that the report shows how long the judges needed.
+            // Check the record now, so that the report shows how long the checkers needed.
             let found = early(&world.recorder.so_far().clone());
             if let Some(violation) = found {
                 tell(&format!("{} found: {violation}", clock(world.recorder.now())));
@@ -156,35 +156,35 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     if violations.is_empty()
         && let Err(what) = world.all_run()
     {
-        violations.push(Violation { judge: "processes", what });
+        violations.push(Violation { checker: "processes", what });
     }
     // Wait for the leases even after a violation. Otherwise a key could expire while the nodes are compared.
     if gave_up.is_none() && coordinates(plan) {
         let finished = surviving(coordination::finish(&door(&world, None))).await;
-        violations.extend(finished.err().map(|what| Violation { judge: "leases", what }));
+        violations.extend(finished.err().map(|what| Violation { checker: "leases", what }));
     }
     // With a control, the recorded requests differ from those that were sent, so they cannot be repeated.
     if violations.is_empty() && gave_up.is_none() && plan.control.is_none() {
         match surviving(replay(&mut world)).await {
             Ok(sent) => tell(&format!("{} {sent} writes repeated", clock(world.recorder.now()))),
-            Err(what) => violations.push(Violation { judge: "once", what }),
+            Err(what) => violations.push(Violation { checker: "once", what }),
         }
     }
     // Two separate clusters never reach the same state.
     if plan.control != Some(Control::Minority) {
         match surviving(world.copies()).await {
             Ok(copies) => recorder.so_far().copies = copies,
-            Err(what) => violations.push(Violation { judge: "replicas", what }),
+            Err(what) => violations.push(Violation { checker: "replicas", what }),
         }
         match surviving(standings(&mut world)).await {
             Ok(standings) => recorder.so_far().standings = standings,
-            Err(what) => violations.push(Violation { judge: "replicas", what }),
+            Err(what) => violations.push(Violation { checker: "replicas", what }),
         }
         // Earlier releases do not know the ring.
         if world.earlier.is_empty()
             && let Err(what) = surviving(read_all(&mut world)).await
         {
-            violations.push(Violation { judge: "equal", what });
+            violations.push(Violation { checker: "equal", what });
         }
     }
     let logs = world.logs();
@@ -192,10 +192,10 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     let record = recorder.so_far().clone();
     tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
     served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
-    violations.extend(checkers::judge(&record));
+    violations.extend(checkers::check(&record));
     if plan.from.is_some() {
         // Nodes of 3.3 do not read their own writes.
-        violations.retain(|violation| violation.judge != "own writes");
+        violations.retain(|violation| violation.checker != "own writes");
     }
     Ok(Report { record, violations, logs })
 }
@@ -228,7 +228,7 @@ fn is_bearable(fault: &Injection, done: &RingOperation) -> bool {
 /// Finds log lines that no process may write, not even during a fault.
 fn accidents(name: &str, log: &str) -> Vec<Violation> {
     let accident = |line: &&str| line.contains("panicked at") || line.contains(BY_ITSELF);
-    let told = |line: &str| Violation { judge: "processes", what: format!("{name}: {}", line.trim()) };
+    let told = |line: &str| Violation { checker: "processes", what: format!("{name}: {}", line.trim()) };
     log.lines().filter(accident).map(told).collect()
 }
 
@@ -255,11 +255,11 @@ fn with_reason(why: String, clocks: &Result<PathBuf, String>) -> String {
     clocks.as_ref().map_or_else(|no_clocks| format!("{why}; {no_clocks}"), |_| why.clone())
 }
 
-/// Applies the judges that can examine an unfinished run: they tolerate that current writes are missing from the
+/// Applies the checkers that can examine an unfinished run: they tolerate that current writes are missing from the
 /// record.
 fn early(record: &Record) -> Option<Violation> {
-    let mut found = checkers::judge(record);
-    found.retain(|violation| matches!(violation.judge, "order" | "once"));
+    let mut found = checkers::check(record);
+    found.retain(|violation| matches!(violation.checker, "order" | "once"));
     (!found.is_empty()).then(|| found.swap_remove(0))
 }
 
@@ -291,7 +291,8 @@ async fn one(
             fault.name
         ));
     }
-    let (fault, recovered) = (fault.name.to_owned(), recovered.filter(|_| whole.is_ok()));
+    let fault = fault.name.to_owned();
+    let recovered = recovered.filter(|_| whole.is_ok());
     Ok(Injection { fault, on: injected.on, began, ended, recovered, evidence: injected.evidence })
 }
 
@@ -300,7 +301,7 @@ fn clock(at: u64) -> String {
 }
 
 /// Whether clients use transactions, leases, locks and watches. Earlier releases have none, and the controls are for the
-/// other judges.
+/// other checkers.
 fn coordinates(plan: &Plan) -> bool {
     plan.from.is_none() && plan.control.is_none()
 }
@@ -317,13 +318,15 @@ struct Clients {
 
 impl Clients {
     async fn start(world: &World, plan: &Plan) -> Self {
-        let (stop, recorder) = (Arc::new(AtomicBool::new(false)), world.recorder.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let recorder = world.recorder.clone();
         let nodes = world.all();
         let worker = |number, way| {
-            let (addresses, recorder) = (world.addresses.clone(), world.recorder.clone());
+            let addresses = world.addresses.clone();
+            let recorder = world.recorder.clone();
             Worker { number, way, addresses, recorder, control: plan.control }
         };
-        // The judge `once` counts revisions from this read on.
+        // The checker `once` counts revisions from this read on.
         let all = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
         let first = worker(nodes.len() + LIBRARIES, Way::Plain(world.http.clone(), 0));
         first.perform(&all, 0).await;
@@ -342,13 +345,16 @@ impl Clients {
         });
         let mut tasks: Vec<_> = working.collect();
         tasks.extend((0..world.net.machines()).map(|node| {
-            let (http, addresses) = (world.http.clone(), world.addresses.clone());
+            let http = world.http.clone();
+            let addresses = world.addresses.clone();
             tokio::spawn(watch(http, addresses, node, recorder.clone(), Arc::clone(&stop)))
         }));
         for client in (0..COORDINATORS).filter(|_| coordinates(plan)) {
             let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
-            let (plain, library, seed, stop) =
-                (door(world, None), door(world, Some(library)), plan.seed, Arc::clone(&stop));
+            let plain = door(world, None);
+            let library = door(world, Some(library));
+            let seed = plan.seed;
+            let stop = Arc::clone(&stop);
             tasks.push(tokio::spawn(async move {
                 tokio::select! {
                     () = coordination::work(&plain, seed, client, &stop) => {}
@@ -357,7 +363,9 @@ impl Clients {
             }));
         }
         if coordinates(plan) {
-            let (grpc, seed, stop) = (GrpcDoor(door(world, None)), plan.seed, Arc::clone(&stop));
+            let grpc = GrpcDoor(door(world, None));
+            let seed = plan.seed;
+            let stop = Arc::clone(&stop);
             tasks.push(tokio::spawn(async move { coordination::work(&grpc, seed, COORDINATORS, &stop).await }));
         }
         Self { stop, tasks, recorder }
@@ -369,7 +377,7 @@ impl Clients {
         for task in self.tasks {
             if let Err(ended) = task.await {
                 let what = ended.try_into_panic().map_or_else(|ended| ended.to_string(), |panic| reason(&*panic));
-                violations.push(Violation { judge: "clients", what });
+                violations.push(Violation { checker: "clients", what });
             }
         }
         self.recorder

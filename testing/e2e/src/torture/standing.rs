@@ -57,7 +57,8 @@ async fn of_cluster(world: &World, node: usize) -> Option<Standing> {
         ids.sort_unstable();
         ids
     };
-    let (voters, learners) = (ids(voters), ids(learners));
+    let voters = ids(voters);
+    let learners = ids(learners);
     let (created, types) = Default::default();
     let config = format!("{seats} voters, replaced after {replace_after}");
     Some(Standing { node, cluster_id, term, leader, voters, learners, config, applied_index, created, types, unready })

@@ -26,10 +26,10 @@ use crate::{Cluster, Http, Node, Plan, RegistryServer, until};
 const REPLACE_AFTER: &str = "3s";
 /// The minimum of 1 MiB instead of 64 MiB. So a follower may need a snapshot after a few seconds, and reads come from
 /// the disk.
-const LEAST: &str = "1MiB";
+const MIN_SIZE: &str = "1MiB";
 /// The default peer port.
 const PEER_PORT: u16 = 8051;
-/// Prefix of the harness's own keys, which the judges ignore.
+/// Prefix of the harness's own keys, which the checkers ignore.
 pub(super) const OWN: &str = "harness/";
 /// Number of the client that checks whether writes succeed.
 pub(super) const PROBER: usize = 1_000;
@@ -121,11 +121,12 @@ impl World {
     /// Creates the next node on the machine with the same number.
     fn lay(&mut self, machine: usize, expect: usize) {
         let name = format!("n{}", machine + 1);
-        let (registry, expect) = (self.cluster.registry.url(), expect.to_string());
+        let registry = self.cluster.registry.url();
+        let expect = expect.to_string();
         let founding = if self.has_registry { &["-ra", &registry, "--bootstrap-expect", &expect][..] } else { &[] };
         let args = ["--replace-after", REPLACE_AFTER];
         let keys = self.keys.iter().flat_map(|file| ["--keys-file", file]);
-        let least = ["--snapshot-every", LEAST, "--log-keep", LEAST, "--cache-size", LEAST];
+        let least = ["--snapshot-every", MIN_SIZE, "--log-keep", MIN_SIZE, "--cache-size", MIN_SIZE];
         let args = founding.iter().copied().chain(args).chain(least).chain(keys);
         let host = IpAddr::V4(self.net.address(machine));
         // The data directory is a subfolder of the disk, so that it can be removed.
@@ -332,12 +333,14 @@ impl World {
     /// Waits until a write and a linearizable read have succeeded through every running node. Returns whether that
     /// happened in time. The operations are recorded.
     pub async fn writes_everywhere(&mut self, within: Duration) -> bool {
-        let (since, running) = (Instant::now(), self.cluster.running());
+        let since = Instant::now();
+        let running = self.cluster.running();
         if !self.writes_through(&running, within).await {
             return false;
         }
         for node in running {
-            let (reader, key) = (self.prober(node), format!("probe/{node}"));
+            let reader = self.prober(node);
+            let key = format!("probe/{node}");
             let read = Call::Get { key, freshness: Freshness::Linearizable };
             let answered = async || matches!(reader.perform(&read, 0).await, Seen::Read { .. }).then_some(());
             if until(within.saturating_sub(since.elapsed()), answered).await.is_none() {
@@ -467,7 +470,7 @@ impl World {
         Ok(copies)
     }
 
-    /// Reads every key of the record from a node's own copy. The reads are recorded for the judges.
+    /// Reads every key of the record from a node's own copy. The reads are recorded for the checkers.
     ///
     /// # Errors
     /// When the node does not answer.

@@ -16,9 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread::{
-    JoinHandle, {self},
-};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 pub use frame::{Parts, flip};
@@ -34,7 +32,7 @@ pub use passage::{Counts, Flip, Flips, Passage, Trouble};
 use crate::netns::{Joint, Net};
 
 /// 64 KiB and a header: longer than any frame.
-const LONGEST: usize = 66_000;
+const MAX_FRAME: usize = 66_000;
 /// Interval at which the thread checks whether it must stop.
 const ROUND: Duration = Duration::from_millis(20);
 /// Marks a frame that this end sent, not received (`PACKET_OUTGOING`).
@@ -163,8 +161,9 @@ impl End {
 
 /// Forwards frames until it is told to stop.
 fn carry(ends: &[End; 2], mut passages: [Passage; 2], stop: &AtomicBool) -> Forwarded {
-    let mut buffer = vec![0; LONGEST];
-    let (since, mut refused) = (Instant::now(), 0);
+    let mut buffer = vec![0; MAX_FRAME];
+    let since = Instant::now();
+    let mut refused = 0;
     while !stop.load(Ordering::Relaxed) {
         for ((from, to), passage) in [(0, 1), (1, 0)].into_iter().zip(&mut passages) {
             while let Some(frame) = ends[from].next(&mut buffer) {

@@ -259,7 +259,8 @@ mod tests {
             let (left, counts) = pass(&Trouble { flips: Some(flips), ..Trouble::default() }, 5);
             let mut hit = 0;
             for (number, (_, frame)) in (0..).zip(&left) {
-                let (before, mut again) = (right(number), frame.clone());
+                let before = right(number);
+                let mut again = frame.clone();
                 if let Some(parts) = Parts::of(frame) {
                     parts.make_whole(&mut again);
                 }

@@ -76,7 +76,8 @@ impl Trial {
         }
         for (create, [mut etcd, mut muster]) in watches {
             // With any filter, one of these is the last event that the watch must get.
-            let (key, before) = (create.key.clone(), self.dice.revision);
+            let key = create.key.clone();
+            let before = self.dice.revision;
             self.both::<PutResponse>(Method::Put, PutRequest { key: key.clone(), ..Default::default() }).await;
             self.both::<DeleteRangeResponse>(Method::DeleteRange, DeleteRangeRequest { key, ..Default::default() })
                 .await;
@@ -93,7 +94,9 @@ impl Trial {
 
     async fn request(&mut self) -> Value {
         let dice = &mut self.dice;
-        let (id, name, role) = (dice.lease(), dice.name(), dice.name());
+        let id = dice.lease();
+        let name = dice.name();
+        let role = dice.name();
         macro_rules! both {
             ($method:ident, $request:expr => $response:ty) => {{
                 let request = $request;
@@ -149,8 +152,8 @@ impl Trial {
 
     /// Creates a watch on both servers. Returns it unless they have refused it.
     async fn watch(&mut self, create: WatchCreateRequest) -> Option<(WatchCreateRequest, [Responses; 2])> {
-        let (request, over_json) =
-            (WatchRequest { create_request: Some(create.clone()), ..Default::default() }, self.dice.one_in(2));
+        let request = WatchRequest { create_request: Some(create.clone()), ..Default::default() };
+        let over_json = self.dice.one_in(2);
         let mut etcd = self.servers[0].ask(Method::Watch, &request, over_json).await;
         let mut muster = self.servers[1].ask(Method::Watch, &request, over_json).await;
         for _ in 0..1 + usize::from((1..self.compacted).contains(&create.start_revision)) {

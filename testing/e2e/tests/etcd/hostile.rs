@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn malformed_requests_get_a_clear_error() {
     let cluster = Cluster::start(1).await;
-    let (client, node) = (connect(cluster.endpoint(0)).await.unwrap(), &cluster.nodes[0]);
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let node = &cluster.nodes[0];
     let valid = grpc::frame(&TxnRequest::default());
     let nested = (0..120)
         .fold(TxnRequest::default(), |inner, _| TxnRequest { success: vec![inner.into()], ..Default::default() });
@@ -73,15 +74,14 @@ async fn malformed_requests_get_a_clear_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_and_unread_responses_are_bounded() {
     let cluster = Cluster::start(1).await;
-    let (client, node) = (connect(cluster.endpoint(0)).await.unwrap(), &cluster.nodes[0]);
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let node = &cluster.nodes[0];
     put(&client, "large", vec![7; 1 << 20], 0).await;
     let before = node.process.resident_bytes();
 
     // 300 MB of requests that lack their last byte.
-    let (sender, unfinished) = (
-        connect(cluster.endpoint(0)).await.unwrap(),
-        Bytes::from([&grpc::prefix(1_000_001)[..], &[0; 1_000_000]].concat()),
-    );
+    let sender = connect(cluster.endpoint(0)).await.unwrap();
+    let unfinished = Bytes::from([&grpc::prefix(1_000_001)[..], &[0; 1_000_000]].concat());
     let mut streams = Vec::new();
     for _ in 0..300 {
         streams.push_mut(sender.open(Method::Put).await.unwrap()).send_bytes(unfinished.clone(), false);
@@ -92,7 +92,8 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     drop(streams);
 
     // 1 GB of responses that the client does not read.
-    let (reader, mut streams) = (connect(cluster.endpoint(0)).await.unwrap(), Vec::new());
+    let reader = connect(cluster.endpoint(0)).await.unwrap();
+    let mut streams = Vec::new();
     for _ in 0..1_000 {
         streams.push(
             reader.ask(Method::Range, &RangeRequest { key: "large".into(), ..Default::default() }).await.unwrap(),
@@ -113,7 +114,8 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
     let cluster = Cluster::start(1).await;
-    let (client, stalled) = (connect(cluster.endpoint(0)).await.unwrap(), connect(cluster.endpoint(0)).await.unwrap());
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let stalled = connect(cluster.endpoint(0)).await.unwrap();
     for _ in 0..30 {
         put(&client, "k", vec![7; 200_000], 0).await;
     }

@@ -60,7 +60,8 @@ async fn scenario(endpoint: String) {
 
     // All pages are at the revision of the first, although pods change between them.
     let first = range(&client, RangeRequest { limit: 10, ..prefix(PODS) }).await;
-    let (listed_at, mut listed) = (revision(&first.header), first.kvs);
+    let listed_at = revision(&first.header);
+    let mut listed = first.kvs;
     assert_eq!((first.count, first.more, listed_at), (25, true, created[24]));
     assert!(txn(guarded(&pod(15), created[15], put(&pod(15), "running", 0))).await.succeeded);
     let deleted = txn(guarded(&pod(22), created[22], DeleteRangeRequest { key: pod(22), ..Default::default() })).await;

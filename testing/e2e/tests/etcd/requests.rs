@@ -72,8 +72,8 @@ impl Dice {
     }
 
     pub(super) fn range(&mut self) -> RangeRequest {
-        let (sort_target, limit) =
-            (self.seldom(2, |dice| dice.below(5) as i32), self.seldom(3, |dice| dice.below(5) - 1));
+        let sort_target = self.seldom(2, |dice| dice.below(5) as i32);
+        let limit = self.seldom(3, |dice| dice.below(5) - 1);
         RangeRequest {
             key: self.key_or_none(),
             range_end: self.open_end(),
@@ -112,8 +112,10 @@ impl Dice {
     }
 
     fn compare(&mut self) -> Compare {
-        let (key, range_end, result, target) =
-            (self.key_or_none(), self.seldom(3, Self::open_end), self.below(4) as i32, self.below(5) as i32);
+        let key = self.key_or_none();
+        let range_end = self.seldom(3, Self::open_end);
+        let result = self.below(4) as i32;
+        let target = self.below(5) as i32;
         let revision = if self.one_in(3) { -self.below(2) } else { self.revision() };
         let compare = Compare { key, range_end, result, target, ..Compare::default() };
         match target {
@@ -126,13 +128,15 @@ impl Dice {
     }
 
     pub(super) fn txn(&mut self, depth: i64, may_delete: bool) -> TxnRequest {
-        let (success, failure) = (self.branch(3, depth, may_delete), self.branch(2, depth, may_delete));
+        let success = self.branch(3, depth, may_delete);
+        let failure = self.branch(2, depth, may_delete);
         TxnRequest { compare: (0..self.below(3)).map(|_| self.compare()).collect(), success, failure }
     }
 
     /// etcd overlooks a put within a delete if that has no end, or if it is in a later nested transaction than the put.
     fn branch(&mut self, most: i64, depth: i64, may_delete: bool) -> Vec<RequestOp> {
-        let (length, mut nested_may_delete) = (self.below(most + 1), may_delete);
+        let length = self.below(most + 1);
+        let mut nested_may_delete = may_delete;
         let operation = |_| match self.below(100) {
             0 => RequestOp::default(),
             1..40 => self.put().into(),

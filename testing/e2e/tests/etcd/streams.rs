@@ -41,7 +41,8 @@ async fn long_ranges_and_revisions_arrive_whole() {
     let over_json = cluster.http.post(cluster.nodes[0].url("/v3/kv/range"), &body).ok().await.json();
     assert!(RangeResponse::read(&over_json, &[]).unwrap() == whole);
 
-    let (mut stream, mut pieces) = (client.ask(Method::RangeStream, &request).await.unwrap(), Vec::new());
+    let mut stream = client.ask(Method::RangeStream, &request).await.unwrap();
+    let mut pieces = Vec::new();
     while let Some(piece) = stream.next::<RangeStreamResponse>().await.unwrap() {
         pieces.push(piece.range_response.unwrap());
     }
@@ -61,7 +62,8 @@ async fn long_ranges_and_revisions_arrive_whole() {
         let response: WatchResponse = next(&mut stream).await;
         shapes.push((response.watch_id, response.events.len(), response.fragment));
     }
-    let (fragments, unsplit) = ([(0, 5, true), (0, 5, true), (0, 5, true), (0, 5, false)], [(1, 20, false)]);
+    let fragments = [(0, 5, true), (0, 5, true), (0, 5, true), (0, 5, false)];
+    let unsplit = [(1, 20, false)];
     assert!(
         shapes == [&fragments[..], &unsplit].concat() || shapes == [&unsplit[..], &fragments].concat(),
         "{shapes:?}"
@@ -145,8 +147,9 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
         }
     });
     // Every revision from 2 on has one event, so progress must be the number of events so far, plus one.
-    let (mut events, mut answers, ask) =
-        (0, 0, WatchRequest { progress_request: Some(Empty {}), ..Default::default() });
+    let mut events = 0;
+    let mut answers = 0;
+    let ask = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
     while answers < 100 {
         stream.send(&ask).await;
         let response: WatchResponse = next(&mut stream).await;
@@ -186,9 +189,10 @@ async fn a_waiter_that_leaves_does_not_block_an_election() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let mut observed = client.ask(Method::Observe, &LeaderRequest { name: "e".into() }).await.unwrap();
-    let (mut campaigns, waiting) = (Vec::new(), async |count| {
+    let mut campaigns = Vec::new();
+    let waiting = async |count| {
         eventually("the queue", SOON, async || (range(&client, prefix("e/")).await.count == count).then_some(())).await;
-    });
+    };
     for (count, value) in (1..).zip(["first", "leaves", "third"]) {
         let request = CampaignRequest { name: "e".into(), lease: grant(&client, 600).await, value: value.into() };
         campaigns.push(client.ask(Method::Campaign, &request).await.unwrap());

@@ -117,7 +117,8 @@ fn index(side: Side) -> usize {
 impl Connection {
     /// Sends a connection request. Returns nothing if no machine has the address.
     pub(super) fn request(world: &mut World, from: SocketAddr, to: SocketAddr) -> Option<Arc<Self>> {
-        let (source, target) = (world.find(from.ip())?, world.find(to.ip())?);
+        let source = world.find(from.ip())?;
+        let target = world.find(to.ip())?;
         let connection = Arc::new(Self {
             ends: [(source, from), (target, to)],
             dialling: Mutex::default(),
@@ -159,7 +160,8 @@ impl Connection {
     }
 
     fn put(self: &Arc<Self>, side: Side, segment: Segment) {
-        let (from, to) = (self.machine(side), self.machine(side.other()));
+        let from = self.machine(side);
+        let to = self.machine(side.other());
         let mut direction = self.from(side);
         with(|world| {
             if !world.machines[from].powered {
@@ -169,7 +171,8 @@ impl Connection {
             let due = earliest.max(world.now + world.delay(from, to));
             if let Segment::Bytes(bytes) = &segment {
                 direction.bytes_in_flight += bytes.len();
-                let (from, to) = (self.ends[index(side)], self.ends[index(side.other())]);
+                let from = self.ends[index(side)];
+                let to = self.ends[index(side.other())];
                 if let Some(sent) = &mut world.sent {
                     sent.push(Sent { from, to, bytes: bytes.clone() });
                 }
@@ -181,7 +184,8 @@ impl Connection {
 
     /// Resets the connection for one side, if the packet arrives.
     fn send_reset(self: &Arc<Self>, to: Side) {
-        let (source, target) = (self.machine(to.other()), self.machine(to));
+        let source = self.machine(to.other());
+        let target = self.machine(to);
         with(|world| {
             if world.segment_passes(source, target) {
                 let at = world.now + world.delay(source, target);
@@ -196,7 +200,8 @@ pub(super) fn handle_request(connection: &Arc<Connection>) {
     if connection.dialling().cancelled {
         return;
     }
-    let (from, to) = (connection.machine(Side::Dialler), connection.machine(Side::Acceptor));
+    let from = connection.machine(Side::Dialler);
+    let to = connection.machine(Side::Acceptor);
     let listener = with(|world| {
         if !world.segment_passes(from, to) {
             world.put(world.now + SYN_RETRY, Arrival::Syn(connection.clone()));
@@ -213,7 +218,8 @@ pub(super) fn handle_request(connection: &Arc<Connection>) {
 }
 
 fn answer(world: &mut World, connection: &Arc<Connection>, accepted: bool) {
-    let (from, to) = (connection.machine(Side::Acceptor), connection.machine(Side::Dialler));
+    let from = connection.machine(Side::Acceptor);
+    let to = connection.machine(Side::Dialler);
     let pause = if world.segment_passes(from, to) { 0 } else { SYN_RETRY };
     let at = world.now + pause + world.delay(from, to);
     world.put(at, Arrival::SynAnswer(connection.clone(), accepted));
@@ -221,7 +227,8 @@ fn answer(world: &mut World, connection: &Arc<Connection>, accepted: bool) {
 
 /// The dialler's machine receives the answer to its request.
 pub(super) fn handle_answer(connection: &Arc<Connection>, accepted: bool) {
-    let (from, to) = (connection.machine(Side::Acceptor), connection.machine(Side::Dialler));
+    let from = connection.machine(Side::Acceptor);
+    let to = connection.machine(Side::Dialler);
     if !with(|world| world.segment_passes(from, to)) {
         return with(|world| world.put(world.now + SYN_RETRY, Arrival::SynAnswer(connection.clone(), accepted)));
     }
@@ -242,7 +249,8 @@ pub(super) fn handle_answer(connection: &Arc<Connection>, accepted: bool) {
 
 /// Delivers segments from this side, unless the network drops them.
 pub(super) fn handle_segments(connection: &Arc<Connection>, side: Side) {
-    let (from, to) = (connection.machine(side), connection.machine(side.other()));
+    let from = connection.machine(side);
+    let to = connection.machine(side.other());
     let mut direction = connection.from(side);
     let now = with(|world| world.now);
     if direction.retry_at > now || direction.in_flight.front().is_none_or(|(due, _)| *due > now) {

@@ -8,9 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use super::bind;
-use super::connection::{
-    Connection, Side, {self},
-};
+use super::connection::{self, Connection, Side};
 use super::stream::TcpStream;
 use crate::world::try_with;
 

@@ -40,7 +40,8 @@ impl Connections {
         // A record: 2 bytes of length, a frame, 4 bytes of checksum. A frame: 4 bytes of length, its number, its body.
         let frame = sent.bytes.get(2..sent.bytes.len().checked_sub(4)?)?;
         let (number, body) = frame.get(4..)?.split_first_chunk()?;
-        let (number, content) = (u64::from_le_bytes(*number), raft::to_json(connection.kind, is_answer, body)?);
+        let number = u64::from_le_bytes(*number);
+        let content = raft::to_json(connection.kind, is_answer, body)?;
         if is_answer {
             return Some((connection.requests.remove(&number)?, Some(content)));
         }

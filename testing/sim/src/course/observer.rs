@@ -11,9 +11,7 @@ use serde_json::{Value, json};
 use super::connections::Connections;
 use super::recording::Recording;
 use crate::cluster::Cluster;
-use crate::scene::{
-    Answer, LIMIT, {self},
-};
+use crate::scene::{self, Answer, LIMIT};
 
 /// How long each message travels.
 const FLIGHT: Millis = 10;
@@ -181,7 +179,8 @@ impl Observer {
         let time = self.time();
         for sent in self.cluster.sim.sent() {
             let Some((request, answer)) = self.connections.read(&sent) else { continue };
-            let (from, to) = (sent.from.0, sent.to.0);
+            let from = sent.from.0;
+            let to = sent.to.0;
             let mut is_lost = false;
             self.cluster.sim.link(from, to, |link| is_lost = link.cut);
             let label = match answer {

@@ -75,7 +75,8 @@ pub(super) fn record() -> Recording {
         recording.set(time(*at), *host, json!({ "role": "knows" }));
     }
     for Packet { sent, from, to, lost } in &sim.watch.packets {
-        let (to, arrives) = (sim.hosts().position(|host| host.address == *to).expect("a member"), *sent + FLIGHT);
+        let to = sim.hosts().position(|host| host.address == *to).expect("a member");
+        let arrives = *sent + FLIGHT;
         if arrives > sim.time() {
             continue;
         }

@@ -116,17 +116,17 @@ fn eventually(cluster: &mut Cluster, check: impl Fn(&mut Cluster) -> Result<(), 
     }
 }
 
-/// Waits until the running nodes own equal parts and have equal replicas. Then judges all layouts so far.
+/// Waits until the running nodes own equal parts and have equal replicas. Then checks all layouts so far.
 #[track_caller]
 fn settle(cluster: &mut Cluster) {
     eventually(cluster, |cluster| {
         cluster.is_ring_at_rest((0..cluster.count()).filter(|node| cluster.sim.runs(*node)))?;
         are_equal(&copies(cluster)?)
     });
-    assert_eq!(cluster.layouts.judge(), []);
+    assert_eq!(cluster.layouts.check(), []);
 }
 
-/// Plays a scene while three clients use the ring. Then reads all keys, and judges all requests so far.
+/// Plays a scene while three clients use the ring. Then reads all keys, and checkers all requests so far.
 fn under_load(cluster: &mut Cluster, scene: impl FnOnce(&mut Cluster)) {
     let stop = Arc::new(AtomicBool::new(false));
     let clients = [0, 1, 2].map(|number| spawn(cluster, RingClient::new(cluster, number).work(1, stop.clone())));
@@ -134,11 +134,12 @@ fn under_load(cluster: &mut Cluster, scene: impl FnOnce(&mut Cluster)) {
     stop.store(true, Ordering::Relaxed);
     clients.iter().for_each(|client| client.wait(cluster));
     settle(cluster);
-    let (record, quiet) = (cluster.recorder.clone(), cluster.recorder.now());
+    let record = cluster.recorder.clone();
+    let quiet = cluster.recorder.now();
     spawn(cluster, RingClient::new(cluster, 0).read_all()).wait(cluster);
     record.with(|record| {
         let mut last = record.ring.iter().filter(|done| done.began > quiet && cluster.sim.runs(done.asked.unwrap()));
         assert_eq!(last.find(|done| !done.is_done()), None);
-        assert_eq!([atomic::judge(record), kept::judge(record), gone::judge(record)].concat(), [""; 0]);
+        assert_eq!([atomic::check(record), kept::check(record), gone::check(record)].concat(), [""; 0]);
     });
 }

@@ -88,7 +88,8 @@ fn a_replaced_node_hands_off_what_only_it_has() {
     settle(cluster);
     isolate(cluster, 1);
     eventually(cluster, |cluster| cluster.is_ring_at_rest([0, 2, 3]));
-    let (client, keys) = (client(cluster, Consistency::Count(1)), records(cluster, 1).into_keys().collect::<Vec<_>>());
+    let client = client(cluster, Consistency::Count(1));
+    let keys = records(cluster, 1).into_keys().collect::<Vec<_>>();
     let (written, deleted) = keys.split_at(keys.len() / 2);
     for key in written {
         let answer = client.begin(cluster, 1, key, put("new")).wait(cluster);

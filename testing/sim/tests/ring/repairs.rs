@@ -128,7 +128,8 @@ fn nodes_in_sync_send_under_1_kb_a_second() {
     settle(cluster);
     let before = cluster.sim.sent();
     run_for(cluster, SECONDS as Millis * 1_000);
-    let (mut kinds, mut bytes) = (BTreeMap::new(), [0; 5]);
+    let mut kinds = BTreeMap::new();
+    let mut bytes = [0; 5];
     for (at, sent) in before.iter().chain(&cluster.sim.sent()).enumerate() {
         // A connection begins with a preface, which contains its kind.
         let ends = (sent.from.min(sent.to), sent.from.max(sent.to));

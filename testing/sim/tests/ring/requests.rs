@@ -36,7 +36,8 @@ fn a_read_stores_what_it_returns() {
 fn a_write_counts_once_if_its_coordinator_dies() {
     let cluster = &mut start(3, 3);
     let [coordinator, other, _] = owners(cluster);
-    let (mut acked, mut only_elsewhere) = (Vec::new(), 0);
+    let mut acked = Vec::new();
+    let mut only_elsewhere = 0;
     for (asked, time) in [2, 4, 7, 11, 25].into_iter().flat_map(|time| [(coordinator, time), (other, time)]) {
         // This opens the connections.
         client(cluster, Consistency::All).begin(cluster, coordinator, "key", None).wait(cluster);
@@ -76,7 +77,8 @@ fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
         set_delay(cluster, one, other, delay);
         set_delay(cluster, other, one, delay);
     }
-    let (answer, end) = (begin(cluster, second, "key", put("repeated")), muster_sim_runtime::now() + 900);
+    let answer = begin(cluster, second, "key", put("repeated"));
+    let end = muster_sim_runtime::now() + 900;
     while muster_sim_runtime::now() < end {
         perform(cluster, first, "key", put("other"));
     }

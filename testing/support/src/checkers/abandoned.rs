@@ -22,7 +22,7 @@ const HARMLESS: [&[&str]; 4] = [
 ];
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let exchanges = &record.coordination.exchanges;
     let history = record.coordination.history();
     let mut by_client = BTreeMap::<_, Vec<&Change>>::new();
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn a_holder_that_loses_its_lock_is_found() {
-        let deleted = |story: CoordinationStory| judge(&story.changed(2, 3, &[("_locks/a/1", None)]).record).len();
+        let deleted = |story: CoordinationStory| check(&story.changed(2, 3, &[("_locks/a/1", None)]).record).len();
         let released = |reply| held().asked(1, Ask::Release("a".to_owned(), 2), reply);
         assert_eq!(deleted(held().asked(1, lock("1"), Reply::GaveUp)), 1);
         assert_eq!(deleted(released(Reply::Gone)), 1);
@@ -114,7 +114,7 @@ mod tests {
     fn a_key_that_stays_behind_is_found() {
         let gave_up = || held().changed(1, 3, &[("_locks/a/2", Some(""))]).asked(1, lock("2"), Reply::GaveUp);
         let judged = |story: CoordinationStory, end| {
-            judge(&story.asked(end, Ask::Txn(Vec::new(), Vec::new()), Reply::Listed(true, 3, Vec::new())).record).len()
+            check(&story.asked(end, Ask::Txn(Vec::new(), Vec::new()), Reply::Listed(true, 3, Vec::new())).record).len()
         };
         let during = |fault: &str| {
             let mut story = gave_up();

@@ -17,7 +17,7 @@ enum Step {
 }
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     record.ring_by_key().into_iter().filter_map(|(key, operations)| of_key(key, &operations)).collect()
 }
 
@@ -78,11 +78,11 @@ mod tests {
             .read(&[], 61..62)
             .stored("d", 70..80)
             .read(&["d"], 81..82);
-        assert_eq!(judge(&story.record), Vec::<String>::new());
+        assert_eq!(check(&story.record), Vec::<String>::new());
     }
 
     fn bites(story: RingStory) {
-        assert_eq!(judge(&story.record).len(), 1, "{:#?}", story.record.ring);
+        assert_eq!(check(&story.record).len(), 1, "{:#?}", story.record.ring);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::history::operation::Operation;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let writes = by_key(record);
     let mut wrong = Vec::new();
     for (key, reads) in record.by_key() {
@@ -59,7 +59,7 @@ mod tests {
     fn impossible_reads_are_found() {
         let told =
             || Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, Some(3)).delete("k", 4..5, Some(6));
-        let read = |what, applied| judge(&told().get_at("k", what, applied, None, 7..8, Local).record).len();
+        let read = |what, applied| check(&told().get_at("k", what, applied, None, 7..8, Local).record).len();
         assert_eq!((read(None, 0), read(Some(("a", 1)), 2), read(Some(("b", 3)), 5), read(None, 9)), (0, 0, 0, 0));
         assert_eq!(read(Some(("a", 1)), 3), 1, "older than the named revision");
         assert_eq!(read(None, 3), 1, "lost");
@@ -74,7 +74,7 @@ mod tests {
         let read = |what, applied| {
             let both = Story::default().put("p/1", "a", 0..1, Some(1)).put("p/2", "b", 2..3, Some(2));
             let removed = both.clear("p/", 4..5, Some((3, 2)));
-            judge(&removed.get_at("p/2", what, applied, None, 4..5, Local).record).len()
+            check(&removed.get_at("p/2", what, applied, None, 4..5, Local).record).len()
         };
         assert_eq!((read(Some(("b", 2)), 2), read(None, 3)), (0, 0));
         assert_eq!((read(Some(("b", 2)), 3), read(None, 2)), (1, 1));

@@ -7,7 +7,7 @@ use crate::history::operation::Found;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let writes = by_key(record);
     let mut wrong = Vec::new();
     if record.copies.is_empty() {
@@ -57,7 +57,7 @@ mod tests {
         let mut record = story.record;
         let found = there.iter().map(|(key, value, revision)| ((*key).to_owned(), found(value, *revision))).collect();
         record.copies.push(Copy { node: 0, revision: 9, found });
-        judge(&record).len()
+        check(&record).len()
     }
 
     #[test]
@@ -76,6 +76,6 @@ mod tests {
         let refused = Story::default().put_as("k", "a", 0..1, Seen::Failed(String::new()));
         assert_eq!(at_the_end(refused, &[("k", "a", 1)]), 1, "refused and there");
         assert_eq!(at_the_end(put(), &[("k", "a", 1), ("x", "x", 2)]), 1, "from nowhere");
-        assert_eq!(judge(&put().record).len(), 1, "no data was recorded");
+        assert_eq!(check(&put().record).len(), 1, "no data was recorded");
     }
 }

@@ -8,7 +8,7 @@ use crate::history::ring::RingAnswer;
 const BROKEN: [&str; 6] = ["failed-sync", "io-error", "read-error", "flipped-bit", "rot", "cut-file"];
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let broken = |injection: &&Injection| BROKEN.contains(&injection.fault.as_str());
     let broken: Vec<&Injection> = record.injections.iter().filter(broken).collect();
     let mut wrong = Vec::new();
@@ -49,7 +49,7 @@ mod tests {
                 recovered: Some(7),
                 evidence,
             });
-            judge(&record).len()
+            check(&record).len()
         };
         assert_eq!([told("500 it failed", "kill"), told("500 it failed", "rot"), told("503 500", "kill")], [1, 0, 0]);
     }

@@ -6,7 +6,7 @@ use crate::history::record::Record;
 use crate::history::ring::RingOperation;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     record.ring_by_key().into_iter().filter_map(|(key, all)| of_key(key, &all)).collect()
 }
 
@@ -33,8 +33,8 @@ mod tests {
     #[test]
     fn a_deleted_value_must_not_return() {
         let deleted = || RingStory::default().put("a", 0..1).delete(2..3);
-        assert_eq!(judge(&deleted().read(&[], 4..5).put("b", 6..7).read(&["b"], 8..9).record), Vec::<String>::new());
-        assert_eq!(judge(&deleted().read(&["a"], 4..5).record).len(), 1);
-        assert_eq!(judge(&RingStory::default().put("a", 0..1).put("b", 2..3).read(&["b", "a"], 4..5).record).len(), 1);
+        assert_eq!(check(&deleted().read(&[], 4..5).put("b", 6..7).read(&["b"], 8..9).record), Vec::<String>::new());
+        assert_eq!(check(&deleted().read(&["a"], 4..5).record).len(), 1);
+        assert_eq!(check(&RingStory::default().put("a", 0..1).put("b", 2..3).read(&["b", "a"], 4..5).record).len(), 1);
     }
 }

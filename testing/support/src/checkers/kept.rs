@@ -6,7 +6,7 @@ use crate::history::record::Record;
 use crate::history::ring::{RingAnswer, RingOperation, text};
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let keys = record.ring_by_key().into_iter();
     keys.flat_map(|(key, all)| all.iter().filter_map(|write| lost(key, write, &all)).collect::<Vec<_>>()).collect()
 }
@@ -39,13 +39,13 @@ mod tests {
     #[test]
     fn only_writes_that_know_a_value_replace_it() {
         let two = || RingStory::default().put("a", 0..1).put_beside("b", 2..3);
-        assert_eq!(judge(&two().read(&["b", "a"], 4..5).record), Vec::<String>::new());
-        assert_eq!(judge(&two().read(&["b"], 4..5).record).len(), 1, "a is lost");
-        assert_eq!(judge(&two().read(&["a"], 4..5).record).len(), 1, "b is lost");
-        assert_eq!(judge(&two().put("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
-        assert_eq!(judge(&two().lost("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
-        assert_eq!(judge(&two().refused("c", 4..5).read(&["c"], 6..7).record).len(), 2, "c was refused");
-        assert_eq!(judge(&two().stored("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
-        assert_eq!(judge(&two().stored("c", 4..5).read(&[], 6..7).record).len(), 1, "c is lost");
+        assert_eq!(check(&two().read(&["b", "a"], 4..5).record), Vec::<String>::new());
+        assert_eq!(check(&two().read(&["b"], 4..5).record).len(), 1, "a is lost");
+        assert_eq!(check(&two().read(&["a"], 4..5).record).len(), 1, "b is lost");
+        assert_eq!(check(&two().put("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
+        assert_eq!(check(&two().lost("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
+        assert_eq!(check(&two().refused("c", 4..5).read(&["c"], 6..7).record).len(), 2, "c was refused");
+        assert_eq!(check(&two().stored("c", 4..5).read(&["c"], 6..7).record), Vec::<String>::new());
+        assert_eq!(check(&two().stored("c", 4..5).read(&[], 6..7).record).len(), 1, "c is lost");
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut terms = BTreeMap::new();
     let mut wrong = Vec::new();
     for leader_report in &record.leader_reports {
@@ -31,7 +31,7 @@ mod tests {
     fn two_leaders_of_a_term_are_found() {
         let leader_report = |term, leader| LeaderReport { term, leader: Uuid::from_u128(leader), at: 0 };
         let told = |leader_reports: &[LeaderReport]| {
-            judge(&Record { leader_reports: leader_reports.to_vec(), ..Record::default() }).len()
+            check(&Record { leader_reports: leader_reports.to_vec(), ..Record::default() }).len()
         };
         assert_eq!(told(&[leader_report(1, 1), leader_report(1, 1), leader_report(2, 2), leader_report(3, 1)]), 0);
         assert_eq!(told(&[leader_report(1, 1), leader_report(2, 2), leader_report(1, 2), leader_report(1, 2)]), 1);

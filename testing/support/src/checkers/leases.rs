@@ -33,9 +33,11 @@ fn deadline(record: &Record, started: Micros) -> Micros {
 }
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
-    let (exchanges, history) = (&record.coordination.exchanges, record.coordination.history());
-    let (mut deleted, mut watched_until) = (BTreeMap::new(), 0);
+pub fn check(record: &Record) -> Vec<String> {
+    let exchanges = &record.coordination.exchanges;
+    let history = record.coordination.history();
+    let mut deleted = BTreeMap::new();
+    let mut watched_until = 0;
     for (at, message) in record.coordination.watches.iter().flat_map(|watch| &watch.messages) {
         match message {
             Message::Event(change) if change.value.is_none() => {
@@ -111,7 +113,7 @@ mod tests {
     }
 
     fn deleted(story: CoordinationStory, at: u64) -> usize {
-        judge(&story.changed(at, 3, &[("_l/a", None)]).record).len()
+        check(&story.changed(at, 3, &[("_l/a", None)]).record).len()
     }
 
     #[test]
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn a_late_end_is_found() {
         assert_eq!([deleted(renewed(Reply::Done), 8), deleted(renewed(Reply::Done), 9)], [0, 1]);
-        assert_eq!(judge(&renewed(Reply::Done).changed(9, 3, &[]).record).len(), 1, "never");
+        assert_eq!(check(&renewed(Reply::Done).changed(9, 3, &[]).record).len(), 1, "never");
         let mut story = renewed(Reply::Done);
         let (fault, on, evidence) = Default::default();
         story.record.injections.push(Injection { fault, on, began: 0, ended: 0, recovered: Some(5_000_000), evidence });

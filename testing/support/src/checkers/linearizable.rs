@@ -35,7 +35,7 @@ enum Step<'a> {
 }
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let reads = record.by_key();
     let of_key = |(key, writes)| of_key(key, writes, reads.get(key).map_or(&[][..], Vec::as_slice));
     by_key(record).into_iter().filter_map(of_key).collect()
@@ -157,11 +157,11 @@ mod tests {
             .delete("k", 50..60, Some(4))
             .get("k", None, 61..62, Linearizable)
             .put_if("k", "e", Condition::Absent, 63..64, Seen::Wrote { revision: 5, existed: false });
-        assert_eq!(judge(&story.record), Vec::<String>::new());
+        assert_eq!(check(&story.record), Vec::<String>::new());
     }
 
     fn bites(story: Story) {
-        assert_eq!(judge(&story.record).len(), 1, "{:#?}", story.record.operations);
+        assert_eq!(check(&story.record).len(), 1, "{:#?}", story.record.operations);
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
         bites(written().get("k", Some(("a", 1)), 31..32, Linearizable));
         bites(written().get("k", None, 31..32, Linearizable));
         // Local reads may be outdated.
-        assert_eq!(judge(&written().get("k", Some(("a", 1)), 31..32, Local).record), Vec::<String>::new());
+        assert_eq!(check(&written().get("k", Some(("a", 1)), 31..32, Local).record), Vec::<String>::new());
         let seen = Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 20..90, Some(2));
         bites(seen.get("k", Some(("b", 2)), 31..32, Linearizable).get("k", Some(("a", 1)), 33..34, Linearizable));
     }
@@ -204,14 +204,14 @@ mod tests {
         let removed = |done| Story::default().put("p/1", "a", 0..1, Some(1)).clear("p/", 2..3, done);
         bites(removed(Some((2, 1))).get("p/1", Some(("a", 1)), 4..5, Linearizable));
         let unknown = removed(None).get("p/1", Some(("a", 1)), 4..5, Linearizable).get("p/1", None, 6..7, Linearizable);
-        assert_eq!(judge(&unknown.record), Vec::<String>::new());
+        assert_eq!(check(&unknown.record), Vec::<String>::new());
     }
 
     #[test]
     fn an_unanswered_write_happens_at_most_once() {
         let lost = || Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, None);
         let late = lost().put("k", "c", 4..5, Some(2)).get("k", Some(("b", 3)), 6..7, Linearizable);
-        assert_eq!(judge(&late.record), Vec::<String>::new());
+        assert_eq!(check(&late.record), Vec::<String>::new());
         bites(lost().get("k", Some(("b", 2)), 4..5, Linearizable).put("k", "c", 6..7, Some(3)).get(
             "k",
             Some(("b", 4)),

@@ -9,7 +9,7 @@ use crate::history::record::Record;
 pub const RESUMES_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     for injection in &record.injections {
         match injection.recovered.map(|at| Duration::from_micros(at.saturating_sub(injection.ended))) {
@@ -37,7 +37,7 @@ mod tests {
                 recovered,
                 evidence: String::new(),
             };
-            judge(&Record { injections: vec![injection], ..Record::default() }).len()
+            check(&Record { injections: vec![injection], ..Record::default() }).len()
         };
         assert_eq!([told(Some(2_000_000)), told(Some(40_000_000)), told(None)], [0, 1, 1]);
     }

@@ -6,7 +6,7 @@ use crate::history::coordination::{Ask, FENCED, Reply};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let exchanges = &record.coordination.exchanges;
     let mut held = Vec::new();
     for done in exchanges {
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn two_holders_and_falling_tokens_are_found() {
         let first = || locked(CoordinationStory::default(), 0, 5);
-        let judged = |story: CoordinationStory| judge(&story.record).len();
+        let judged = |story: CoordinationStory| check(&story.record).len();
         assert_eq!(judged(locked(first(), 2, 6)), 0, "the lease may have ended");
         assert_eq!(judged(locked(first().asked(1, Ask::Unlock(5), Reply::Done), 1, 6)), 0);
         assert_eq!(judged(locked(first(), 1, 6)), 1, "two holders");

@@ -8,7 +8,7 @@ use crate::history::record::Record;
 pub const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     for minority in &record.minorities {
         for (at, claim) in &minority.claims {
@@ -31,7 +31,7 @@ mod tests {
         let violations = |at| {
             let claims = vec![(at, "n2 is ready".to_owned())];
             let minority = Minority { began: 1_000_000, ended: 9_000_000, is_outage: false, claims };
-            judge(&Record { minorities: vec![minority], ..Record::default() }).len()
+            check(&Record { minorities: vec![minority], ..Record::default() }).len()
         };
         assert_eq!([violations(5_900_000), violations(6_000_000)], [0, 1]);
     }

@@ -1,7 +1,7 @@
-//! The judges check the record of a run for violations. Each file contains one property and shows that the judge
+//! The checkers check the record of a run for violations. Each file contains one property and shows that the checker
 //! rejects a broken history.
 //!
-//! | judge | property |
+//! | checker | property |
 //! |---|---|
 //! | [`linearizable`] | the writes and linearizable reads of every key fit into one order that respects real time |
 //! | [`order`] | revisions grow in real time over the whole store, and no two writes share one |
@@ -61,49 +61,50 @@ use crate::history::record::Record;
 /// A violation of a property.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Name of the judge.
-    pub judge: &'static str,
+    /// Name of the checker.
+    pub checker: &'static str,
     /// Description.
     pub what: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}: {}", self.judge, self.what)
+        write!(to, "{}: {}", self.checker, self.what)
     }
 }
 
-/// A judge with its name.
-pub type Judge = (&'static str, fn(&Record) -> Vec<String>);
+/// A checker with its name.
+pub type Checker = (&'static str, fn(&Record) -> Vec<String>);
 
-/// All judges.
-pub const JUDGES: [Judge; 22] = [
-    ("linearizable", linearizable::judge),
-    ("order", order::judge),
-    ("cut", cut::judge),
-    ("durable", durable::judge),
-    ("once", once::judge),
-    ("stale", stale::judge),
-    ("session", session::judge),
-    ("own writes", own_writes::judge),
-    ("minority", minority::judge),
-    ("leaders", leaders::judge),
-    ("replicas", replicas::judge),
-    ("live", live::judge),
-    ("failures", failures::judge),
-    ("watches", watches::judge),
-    ("serializable", serializable::judge),
-    ("leases", leases::judge),
-    ("locks", locks::judge),
-    ("abandoned", abandoned::judge),
-    ("atomic", atomic::judge),
-    ("kept", kept::judge),
-    ("gone", gone::judge),
-    ("siblings", siblings::judge),
+/// All checkers.
+pub const JUDGES: [Checker; 22] = [
+    ("linearizable", linearizable::check),
+    ("order", order::check),
+    ("cut", cut::check),
+    ("durable", durable::check),
+    ("once", once::check),
+    ("stale", stale::check),
+    ("session", session::check),
+    ("own writes", own_writes::check),
+    ("minority", minority::check),
+    ("leaders", leaders::check),
+    ("replicas", replicas::check),
+    ("live", live::check),
+    ("failures", failures::check),
+    ("watches", watches::check),
+    ("serializable", serializable::check),
+    ("leases", leases::check),
+    ("locks", locks::check),
+    ("abandoned", abandoned::check),
+    ("atomic", atomic::check),
+    ("kept", kept::check),
+    ("gone", gone::check),
+    ("siblings", siblings::check),
 ];
 
-/// Runs all judges.
-pub fn judge(record: &Record) -> Vec<Violation> {
-    let by = |(judge, of): &Judge| of(record).into_iter().map(|what| Violation { judge, what }).collect::<Vec<_>>();
+/// Runs all checkers.
+pub fn check(record: &Record) -> Vec<Violation> {
+    let by =
+        |(checker, of): &Checker| of(record).into_iter().map(|what| Violation { checker, what }).collect::<Vec<_>>();
     JUDGES.iter().flat_map(by).collect()
 }

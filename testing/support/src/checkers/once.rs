@@ -9,7 +9,7 @@ use crate::history::operation::Seen;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut answers: HashMap<&str, &Seen> = HashMap::new();
     for done in &record.operations {
@@ -75,12 +75,12 @@ mod tests {
             Story::default().put("k", "a", 0..1, Some(1)).again("x").put_as("k", "a", 2..3, second).again("x").record
         };
         let wrote = |revision| Seen::Wrote { revision, existed: false };
-        assert_eq!(judge(&twice(wrote(1))), Vec::<String>::new());
-        assert_eq!(judge(&twice(Seen::Failed(String::new()))), Vec::<String>::new());
-        assert_eq!(judge(&twice(wrote(2))).len(), 1, "applied twice according to the answers");
-        assert_eq!(judge(&twice(Seen::Refused { current: None })).len(), 1, "another answer");
+        assert_eq!(check(&twice(wrote(1))), Vec::<String>::new());
+        assert_eq!(check(&twice(Seen::Failed(String::new()))), Vec::<String>::new());
+        assert_eq!(check(&twice(wrote(2))).len(), 1, "applied twice according to the answers");
+        assert_eq!(check(&twice(Seen::Refused { current: None })).len(), 1, "another answer");
         let moved = Story::default().get("k", Some(("a", 1)), 0..1, Local).get("k", Some(("a", 4)), 2..3, Local);
-        assert_eq!(judge(&moved.record).len(), 1, "applied twice according to the reads");
+        assert_eq!(check(&moved.record).len(), 1, "applied twice according to the reads");
     }
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
             let removed = begun.put("p/2", "b", 4..5, Some(2)).clear("p/", 6..7, Some((3, 2))).again("x");
             let mut record = removed.clear("p/", 8..9, Some((3, deleted))).again("x").record;
             record.copies.push(Copy { node: 0, revision, found: Vec::new() });
-            judge(&record).len()
+            check(&record).len()
         };
         assert_eq!([cleared(3, 2), cleared(4, 2), cleared(3, 1)], [0, 1, 1]);
     }
@@ -104,7 +104,7 @@ mod tests {
                 .put("k", "b", 4..5, None)
                 .record;
             record.copies.push(Copy { node: 0, revision, found: vec![("k".to_owned(), found("a", 11))] });
-            judge(&record).len()
+            check(&record).len()
         };
         assert_eq!([end(10), end(11), end(12), end(13)], [1, 0, 0, 1]);
     }

@@ -10,7 +10,7 @@ use crate::history::operation::{Freshness, Micros};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut owners = BTreeMap::new();
     // Writes and linearizable reads, each with its start, revision, whether it is a write, and a description. None may
@@ -32,7 +32,8 @@ pub fn judge(record: &Record) -> Vec<String> {
     }
     later.sort();
     let acked = acked(record);
-    let (mut at, mut highest) = (0, 0);
+    let mut at = 0;
+    let mut highest = 0;
     for (began, revision, writes, what) in later {
         while at < acked.len() && acked[at].0 < began {
             highest = highest.max(acked[at].1);
@@ -63,15 +64,15 @@ mod tests {
     #[test]
     fn revisions_in_the_wrong_order_are_found() {
         let sound = || Story::default().put("a", "1", 0..10, Some(1)).put("b", "2", 5..20, Some(2));
-        assert_eq!(judge(&sound().get_at("c", None, 2, None, 21..22, Linearizable).record), Vec::<String>::new());
-        assert_eq!(judge(&sound().get_at("c", None, 1, None, 21..22, Local).record), Vec::<String>::new());
+        assert_eq!(check(&sound().get_at("c", None, 2, None, 21..22, Linearizable).record), Vec::<String>::new());
+        assert_eq!(check(&sound().get_at("c", None, 1, None, 21..22, Local).record), Vec::<String>::new());
         assert_eq!(
-            judge(&sound().get_at("c", None, 1, None, 21..22, Linearizable).record).len(),
+            check(&sound().get_at("c", None, 1, None, 21..22, Linearizable).record).len(),
             1,
             "stale, compared with another key"
         );
-        assert_eq!(judge(&sound().put("c", "3", 21..22, Some(2)).record).len(), 2, "a duplicate revision");
+        assert_eq!(check(&sound().put("c", "3", 21..22, Some(2)).record).len(), 2, "a duplicate revision");
         let early = Story::default().put("a", "1", 0..10, Some(5)).put("b", "2", 11..20, Some(4));
-        assert_eq!(judge(&early.record).len(), 1, "back in time");
+        assert_eq!(check(&early.record).len(), 1, "back in time");
     }
 }

@@ -8,7 +8,7 @@ use crate::history::operation::Micros;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut operations = Vec::from_iter(&record.operations);
     operations.sort_by_key(|done| done.ended);
     // For each node and moment, the highest revision that the node has acknowledged by then.
@@ -44,7 +44,7 @@ mod tests {
     fn a_read_that_misses_its_nodes_write_is_found() {
         let violations = |node, applied, staleness, when| {
             let story = Story::default().put("a", "1", 0..2, Some(5)).through(0);
-            judge(&story.get_at("b", None, applied, staleness, when, Local).through(node).record).len()
+            check(&story.get_at("b", None, applied, staleness, when, Local).through(node).record).len()
         };
         assert_eq!(violations(0, 4, Some(9), 3..4), 1);
         assert_eq!(violations(0, 5, Some(9), 3..4), 0);

@@ -8,7 +8,7 @@ use crate::history::operation::type_of;
 use crate::history::record::{Record, Standing};
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = copies(record);
     for pair in record.standings.windows(2) {
         wrong.extend(differences(&pair[0], &pair[1]));
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn different_data_is_found() {
-        let told = |copies: Vec<Copy>| judge(&Record { copies, ..Record::default() }).len();
+        let told = |copies: Vec<Copy>| check(&Record { copies, ..Record::default() }).len();
         assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 2, "b"), copy(2, 2, "b")]), 0);
         assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 2, "x"), copy(2, 2, "b")]), 1);
         assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 3, "b")]), 1);
@@ -139,7 +139,7 @@ mod tests {
             let mut other = Standing { node: 1, ..standing() };
             change(&mut other);
             let record = Record { standings: vec![standing(), other], ..Record::default() };
-            judge(&record).len()
+            check(&record).len()
         };
         assert_eq!(told(|_| {}), 0);
         assert_eq!(told(|other| other.cluster_id = None), 1);
@@ -156,7 +156,7 @@ mod tests {
         // The type is the same on all nodes but belongs to another value.
         let of_types = |types: Vec<(String, String)>| Standing { types, ..standing() };
         let mixed = |types| {
-            judge(&Record { copies: vec![copy(0, 2, "b")], standings: vec![of_types(types)], ..Record::default() })
+            check(&Record { copies: vec![copy(0, 2, "b")], standings: vec![of_types(types)], ..Record::default() })
                 .len()
         };
         assert_eq!(mixed(standing().types), 0);

@@ -77,7 +77,8 @@ pub(super) fn search<S: Clone + Eq + Hash>(
     }
     let mut seen = HashSet::new();
     let mut stack = vec![Frame { state: start, next: candidates(&done), tried: 0, by: None }];
-    let (mut longest, mut stuck) = (Vec::new(), stack[0].next.clone());
+    let mut longest = Vec::new();
+    let mut stuck = stack[0].next.clone();
     let mut spent = 0;
     while let Some(frame) = stack.last_mut() {
         let Some(&step) = frame.next.get(frame.tried) else {

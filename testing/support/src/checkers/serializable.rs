@@ -13,8 +13,9 @@ use crate::history::coordination::{ACCOUNTS, ALL, Ask, Exchange, FENCED, Reply};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
-    let (exchanges, history) = (&record.coordination.exchanges, record.coordination.history());
+pub fn check(record: &Record) -> Vec<String> {
+    let exchanges = &record.coordination.exchanges;
+    let history = record.coordination.history();
     let states = history.states(ALL);
     let at = |revision: u64| states.range(..=revision).next_back().map(|(_, state)| state).expect("it begins at 0");
     let hold = |expected: &[(String, u64)], revision| {
@@ -108,9 +109,10 @@ mod tests {
     #[test]
     fn each_defect_of_a_write_is_found() {
         let judged = |ask, reply, changes| {
-            judge(&CoordinationStory::default().asked(1, ask, reply).changed(1, 2, changes).record).len()
+            check(&CoordinationStory::default().asked(1, ask, reply).changed(1, 2, changes).record).len()
         };
-        let (acked, unknown) = (|| listed(true, 2, &[]), || Reply::Unknown(String::new()));
+        let acked = || listed(true, 2, &[]);
+        let unknown = || Reply::Unknown(String::new());
         assert_eq!(
             [judged(txn(0), acked(), BOTH), judged(txn(0), unknown(), BOTH), judged(txn(0), unknown(), &[])],
             [0; 3]
@@ -125,13 +127,13 @@ mod tests {
             3,
             &BOTH[..1],
         );
-        assert_eq!(judge(&twice.record).len(), 1, "applied twice");
+        assert_eq!(check(&twice.record).len(), 1, "applied twice");
     }
 
     #[test]
     fn each_defect_of_a_read_is_found() {
         let written = CoordinationStory::default().asked(1, txn(0), listed(true, 2, &[])).changed(1, 2, BOTH);
-        let judged = |ask, reply| judge(&written.clone().asked(2, ask, reply).record).len();
+        let judged = |ask, reply| check(&written.clone().asked(2, ask, reply).record).len();
         let read = |expected| Ask::Txn(vec![("_t/0".into(), expected)], Vec::new());
         assert_eq!(
             [judged(read(2), listed(true, 2, &["_t/0", "_t/2"])), judged(Ask::ListAt(1), listed(true, 1, &[]))],

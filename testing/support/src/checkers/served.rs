@@ -27,10 +27,12 @@ pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation
     }
     let line = |(name, (all, failed)): (&str, (usize, Vec<&RingOperation>))| {
         let first = failed.first()?;
-        let (count, took) = (failed.len(), (first.ended - first.began) / 1_000);
-        let (at, what) = (first.began / 1_000, if first.write.is_some() { "write" } else { "read" });
-        let (answer, through) =
-            (&first.answer, first.asked.map_or("the library".to_owned(), |node| format!("node {node}")));
+        let count = failed.len();
+        let took = (first.ended - first.began) / 1_000;
+        let at = first.began / 1_000;
+        let what = if first.write.is_some() { "write" } else { "read" };
+        let answer = &first.answer;
+        let through = first.asked.map_or("the library".to_owned(), |node| format!("node {node}"));
         Some(format!(
             "{name}: {count} of {all} requests failed; the first: a {what} through {through} at {at} ms, after {took} ms: \
              {answer:?}"
@@ -58,7 +60,8 @@ mod tests {
             let story = RingStory::default().put("a", 0..1).refused("b", 10..12);
             unserved(&Record { injections, ..story.record }, |fault, _| fault.fault == "kill").len()
         };
-        let (kill, halves) = (|| injection("kill", 5, 20), || injection("halves", 11, 12));
+        let kill = || injection("kill", 5, 20);
+        let halves = || injection("halves", 11, 12);
         assert_eq!(
             [told(vec![]), told(vec![kill()]), told(vec![halves()]), told(vec![kill(), halves()])],
             [1, 1, 0, 0]

@@ -8,7 +8,7 @@ use crate::history::operation::{Call, Operation, Seen};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let mut sessions: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for done in record.operations.iter().filter(|done| done.node.is_none()) {
         sessions.entry(done.client).or_default().push(done);
@@ -19,7 +19,8 @@ pub fn judge(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     for (client, mut operations) in sessions {
         operations.sort_by_key(|done| done.began);
-        let (mut written, mut read) = (0, 0);
+        let mut written = 0;
+        let mut read = 0;
         // The newest revision of each key that the client has written, or seen in the refusal of a condition.
         let mut known: BTreeMap<&str, u64> = BTreeMap::new();
         for done in operations {
@@ -82,12 +83,12 @@ mod tests {
             let seen = Seen::Refused { current };
             Story::default().put_if("a", "1", Condition::At(4), 0..1, seen).by(1)
         };
-        let then = |applied| judge(&refused(Some(57)).get_at("b", None, applied, None, 2..3, Local).by(1).record).len();
+        let then = |applied| check(&refused(Some(57)).get_at("b", None, applied, None, 2..3, Local).by(1).record).len();
         assert_eq!([then(57), then(56)], [0, 1]);
         let older = refused(Some(57)).get_at("a", Some(("0", 50)), 57, None, 2..3, Local).by(1);
-        assert_eq!(judge(&older.record).len(), 1, "the key is older than in the refusal");
+        assert_eq!(check(&older.record).len(), 1, "the key is older than in the refusal");
         let absent = refused(None).get_at("b", None, 3, None, 2..3, Local).by(1);
-        assert_eq!(judge(&absent.record), Vec::<String>::new(), "the answer had no revision");
+        assert_eq!(check(&absent.record), Vec::<String>::new(), "the answer had no revision");
     }
 
     #[test]
@@ -95,13 +96,13 @@ mod tests {
         let then = |applied| {
             let story =
                 Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("b", None, 7, None, 2..3, Local).by(1);
-            judge(&story.get_at("b", None, applied, None, 4..5, Local).by(1).record).len()
+            check(&story.get_at("b", None, applied, None, 4..5, Local).by(1).record).len()
         };
         assert_eq!([then(7), then(6), then(4)], [0, 1, 2]);
         let of_another =
             Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("b", None, 3, None, 2..3, Local).by(2);
-        assert_eq!(judge(&of_another.record), Vec::<String>::new());
+        assert_eq!(check(&of_another.record), Vec::<String>::new());
         let blind = Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("a", None, 5, None, 2..3, Local).by(1);
-        assert_eq!(judge(&blind.record).len(), 1, "its own write is missing");
+        assert_eq!(check(&blind.record).len(), 1, "its own write is missing");
     }
 }

@@ -4,7 +4,7 @@
 //! [`atomic`](super::atomic) looks only at the latest value, and [`gone`](super::gone) only at values that an earlier
 //! answer lacked.
 //!
-//! This judge tolerates two dots for a repeated write, although votes rule that out for quorum writes.
+//! This checker tolerates two dots for a repeated write, although votes rule that out for quorum writes.
 //! A client that replaces the acknowledged dot replaces both.
 //! A client that replaces the other dot may leave the acknowledged one.
 
@@ -16,7 +16,7 @@ use crate::history::record::Record;
 use crate::history::ring::{RingAnswer, RingOperation, text};
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     record.ring_by_key().into_iter().filter_map(|(key, all)| Some(format!("{key}: {}", of_key(&all)?))).collect()
 }
 
@@ -87,7 +87,7 @@ mod tests {
             RingStory::default().lost("a", 0..1).stored("b", 2..3),
             unanswered().replace("a", Some("b"), 4..5).repeated("a"),
         ] {
-            assert_eq!(judge(&story.read(&["b", "a"], 8..9).record), Vec::<String>::new());
+            assert_eq!(check(&story.read(&["b", "a"], 8..9).record), Vec::<String>::new());
         }
     }
 
@@ -107,7 +107,7 @@ mod tests {
             (a().put_beside("b", 10..11), "not written"),
             (a().repeated("b"), "not written"),
         ] {
-            let found = judge(&story.read(&["b", "a"], 8..9).record);
+            let found = check(&story.read(&["b", "a"], 8..9).record);
             assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
         }
     }

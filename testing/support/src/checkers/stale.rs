@@ -6,7 +6,7 @@ use crate::history::operation::{Freshness, Micros};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let acked = acked(record);
     // The highest acknowledged revision at the time of each acknowledgement.
     let highest: Vec<(Micros, u64)> = acked
@@ -51,7 +51,7 @@ mod tests {
     fn reads_older_than_stated_or_allowed_are_found() {
         let read = |applied, staleness, freshness| {
             let story = Story::default().put("a", "1", 0..1_000, Some(1)).put("b", "2", 1_500..5_000, Some(2));
-            judge(&story.get_at("a", None, applied, staleness, 10_000..11_000, freshness).record).len()
+            check(&story.get_at("a", None, applied, staleness, 10_000..11_000, freshness).record).len()
         };
         use Freshness::{Local, Within};
         assert_eq!((read(0, None, Local), read(2, Some(0), Local), read(1, Some(5), Local)), (0, 0, 0));

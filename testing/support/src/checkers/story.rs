@@ -1,4 +1,4 @@
-//! Builds short histories for the judges' tests.
+//! Builds short histories for the checkers' tests.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -113,8 +113,10 @@ pub(super) struct RingStory {
 
 impl RingStory {
     fn add(mut self, write: Option<RingWrite>, answer: RingAnswer, when: Range<Micros>) -> Self {
-        let (client, key) = (self.record.ring.len(), "k".to_owned());
-        let (began, ended) = (when.start, when.end);
+        let client = self.record.ring.len();
+        let key = "k".to_owned();
+        let began = when.start;
+        let ended = when.end;
         self.record.ring.push(RingOperation { client, asked: Some(0), began, ended, key, write, answer });
         self
     }
@@ -221,7 +223,8 @@ impl CoordinationStory {
     pub(super) fn changed(mut self, at: u64, revision: u64, changes: &[(&str, Option<&str>)]) -> Self {
         let before = self.record.coordination.history().states(ALL).pop_last().unwrap_or_default().1;
         let events = changes.iter().map(|(key, value)| {
-            let (value, previous) = (value.map(str::to_owned), before.get(*key).cloned());
+            let value = value.map(str::to_owned);
+            let previous = before.get(*key).cloned();
             Message::Event(Change { revision, key: (*key).to_owned(), value, previous })
         });
         let messages = events.chain([Message::Completed(revision)]).map(|message| (at * 1_000_000, message));

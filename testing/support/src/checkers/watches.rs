@@ -11,7 +11,7 @@ use crate::history::operation::Found;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
-pub fn judge(record: &Record) -> Vec<String> {
+pub fn check(record: &Record) -> Vec<String> {
     let history = record.coordination.history();
     let told = |watch: &Watched| {
         of_watch(watch, &history).map(|why| format!("the watch of {} from {} {why}", watch.prefix, watch.from))
@@ -74,7 +74,7 @@ mod tests {
         let mut record = story();
         let messages = messages.iter().map(|at| record.coordination.watches[0].messages[*at].clone()).collect();
         record.coordination.watches.push(Watched { prefix: "_".into(), from, messages });
-        judge(&record).len()
+        check(&record).len()
     }
 
     #[test]
@@ -93,9 +93,9 @@ mod tests {
         assert_eq!(beside(3, &[5, 6]), 1, "resumed too late");
         let mut missed_by_all = story();
         missed_by_all.coordination.watches[0].messages.remove(3);
-        assert_eq!(judge(&missed_by_all).len(), 1);
+        assert_eq!(check(&missed_by_all).len(), 1);
         let mut ended = story();
         ended.coordination.watches[0].messages.push((0, Message::Compacted(6)));
-        assert_eq!(judge(&ended).len(), 1, "ended without need");
+        assert_eq!(check(&ended).len(), 1, "ended without need");
     }
 }

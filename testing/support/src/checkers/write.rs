@@ -128,7 +128,7 @@ fn of(done: &Operation) -> Write<'_> {
 fn join(first: &mut Write<'_>, again: &Write<'_>) {
     match (first.fate, again.fate) {
         (Fate::Applied { .. } | Fate::Refused(_), Fate::Applied { .. } | Fate::Refused(_)) => {
-            // The judge `once` checks that the answers agree.
+            // The checker `once` checks that the answers agree.
             first.ended = first.ended.min(again.ended);
         }
         (_, Fate::Applied { .. } | Fate::Refused(_)) => (first.fate, first.ended) = (again.fate, again.ended),

@@ -3,7 +3,7 @@
 use super::operation::{Call, Freshness, Micros};
 
 /// A deliberate defect in the clients, the disks or the operation of the cluster. It simulates a defect of the server
-/// that the judges must find, which shows that they work.
+/// that the checkers must find, which shows that they work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control {
     /// Sends linearizable reads as local ones, like a server that skips the read index, and reads of the ring to a single
@@ -33,12 +33,12 @@ impl Control {
         }
     }
 
-    /// Whether a report of this judge proves that the control was found.
-    pub fn is_found_by(self, judge: &str) -> bool {
+    /// Whether a report of this checker proves that the control was found.
+    pub fn is_found_by(self, checker: &str) -> bool {
         match self {
-            Self::StaleReads | Self::Minority => matches!(judge, "order" | "linearizable"),
-            Self::TwiceApplied | Self::TwiceUnsaid => matches!(judge, "once" | "linearizable"),
-            Self::Unsynced => matches!(judge, "order" | "durable" | "linearizable"),
+            Self::StaleReads | Self::Minority => matches!(checker, "order" | "linearizable"),
+            Self::TwiceApplied | Self::TwiceUnsaid => matches!(checker, "once" | "linearizable"),
+            Self::Unsynced => matches!(checker, "order" | "durable" | "linearizable"),
         }
     }
 

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::operation::{Found, Micros};
 
-/// All keys of these clients begin with it. The other judges do not see them.
+/// All keys of these clients begin with it. The other checkers do not see them.
 pub const ALL: &str = "_";
 /// The keys of the transactions.
 pub const ACCOUNTS: &str = "_t/";
@@ -156,7 +156,7 @@ pub struct Coordination {
     pub watches: Vec<Watched>,
 }
 
-/// The events of all keys, joined from the watches. The judges check it against each watch and each request.
+/// The events of all keys, joined from the watches. The checkers check it against each watch and each request.
 #[derive(Debug, Default)]
 pub struct History<'a> {
     /// The events by revision.
@@ -170,7 +170,8 @@ impl Coordination {
     fn joined(&self) -> (Vec<(u64, &Watched)>, u64) {
         let mut all: Vec<&Watched> = self.watches.iter().filter(|watch| watch.prefix == ALL).collect();
         all.sort_by_key(|watch| watch.from);
-        let (mut joined, mut until) = (Vec::new(), 0);
+        let mut joined = Vec::new();
+        let mut until = 0;
         for watch in all {
             if watch.from <= until + 1 && watch.completed() > until {
                 joined.push((until, watch));
@@ -184,10 +185,8 @@ impl Coordination {
     pub fn counts(&self) -> String {
         let count = |of: fn(&Exchange) -> bool| self.exchanges.iter().filter(|done| of(done)).count();
         let txns = count(|done| matches!((&done.ask, &done.reply), (Ask::Txn(..), Reply::Listed(..))));
-        let (leases, locks) = (
-            count(|done| matches!(done.reply, Reply::Granted(_))),
-            count(|done| matches!(done.reply, Reply::Locked(..))),
-        );
+        let leases = count(|done| matches!(done.reply, Reply::Granted(_)));
+        let locks = count(|done| matches!(done.reply, Reply::Locked(..)));
         let events = self
             .watches
             .iter()
@@ -221,7 +220,8 @@ impl Coordination {
 impl History<'_> {
     /// The keys with a prefix at each revision that changed them.
     pub fn states(&self, prefix: &str) -> BTreeMap<u64, BTreeMap<String, Found>> {
-        let (mut states, mut state) = (BTreeMap::from([(0, BTreeMap::new())]), BTreeMap::new());
+        let mut states = BTreeMap::from([(0, BTreeMap::new())]);
+        let mut state = BTreeMap::new();
         for change in self.changes.values().flatten().filter(|change| change.key.starts_with(prefix)) {
             state.remove(&change.key);
             state.extend(
@@ -264,9 +264,11 @@ pub async fn work(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool)
     let dice = |kind: u64| StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40) ^ (kind << 56));
     let goes_on = || !stop.load(Ordering::Relaxed);
     let watching = async {
-        let (mut dice, mut from) = (dice(1), 1);
+        let mut dice = dice(1);
+        let mut from = 1;
         while goes_on() {
-            let (node, time) = (dice.random_range(0..60), Duration::from_millis(dice.random_range(200..3_000)));
+            let node = dice.random_range(0..60);
+            let time = Duration::from_millis(dice.random_range(200..3_000));
             from = follow(door, node, [ALL, ACCOUNTS][client % 2], from, time).await;
         }
     };
@@ -307,7 +309,8 @@ async fn follow(door: &impl Door, node: usize, prefix: &str, from: u64, time: Du
 }
 
 async fn transact(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl Fn() -> bool) {
-    let (mut known, mut latest) = (BTreeMap::<String, Found>::new(), 1_u64);
+    let mut known = BTreeMap::<String, Found>::new();
+    let mut latest = 1_u64;
     for number in (0..).take_while(|_| goes_on()) {
         let [one, other] = [0, 1].map(|half| format!("{ACCOUNTS}{}", 2 * half + dice.random_range(0..2)));
         let expected = [&one, &other].map(|key| (key.clone(), known.get(key).map_or(0, |found| found.revision)));
@@ -371,7 +374,8 @@ async fn lock(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl F
 /// # Errors
 /// When a key with a lease is left after 30 s.
 pub async fn finish(door: &impl Door) -> Result<(), String> {
-    let (mut from, mut left) = (door.record(|record| record.joined().1) + 1, Vec::new());
+    let mut from = door.record(|record| record.joined().1) + 1;
+    let mut left = Vec::new();
     for node in 0..60 {
         let Reply::Listed(_, revision, _) = ask(door, node, Ask::Txn(Vec::new(), Vec::new())).await else { continue };
         from = follow(door, node, ALL, from, 5 * PACE).await;

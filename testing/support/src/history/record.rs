@@ -13,7 +13,7 @@ use super::coordination::Coordination;
 use super::operation::{Call, Found, Micros, Operation, Seen};
 use super::ring::RingOperation;
 
-/// Everything that the judges examine.
+/// Everything that the checkers examine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Operations, in the order in which they ended.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::Micros;
 
-/// 40 ms between two operations: the judges need concurrent operations, not a high load.
+/// 40 ms between two operations: the checkers need concurrent operations, not a high load.
 const PACE: Duration = Duration::from_millis(40);
 /// 4 s: after that, a key is no longer used, as in the script of the log keyspace.
 const AGE: Micros = 4_000_000;

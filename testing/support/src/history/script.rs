@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::operation::{Call, Condition, Freshness, Micros, Seen};
 
-/// 4 s: after that, a key is no longer used. This keeps the history of each key short enough to judge.
+/// 4 s: after that, a key is no longer used. This keeps the history of each key short enough to check.
 const AGE: Micros = 4_000_000;
 /// 4 keys at a time, so that the clients often use the same ones.
 const KEYS: u32 = 4;

@@ -156,7 +156,8 @@ fn the_ring_has_findings_of_its_own() {
     let well_ring =
         Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() };
     let found = |change: &dyn Fn(&mut Ring)| {
-        let (mut evidence, mut ring) = (well(), well_ring.clone());
+        let mut evidence = well();
+        let mut ring = well_ring.clone();
         change(&mut ring);
         evidence.nodes[1].ring = Some(ring);
         let mut found = found(&evidence);

@@ -4,9 +4,7 @@
 //! script, which carry a new nonce in every response. Injected code does not run.
 
 use actix_web::HttpResponse;
-use actix_web::http::header::{
-    HeaderValue, {self},
-};
+use actix_web::http::header::{self, HeaderValue};
 use uuid::Uuid;
 
 const PAGE: &str = include_str!("page.html");

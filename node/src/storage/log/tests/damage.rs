@@ -75,7 +75,8 @@ fn later_groups_reveal_a_flipped_bit_without_marks() {
     let (path, bytes, ends) = small_log(&dir, 3);
     forget_unsynced_marks(&dir);
     let expected = all(&open(&dir));
-    let (mut refused, mut cut) = (0, 0);
+    let mut refused = 0;
+    let mut cut = 0;
     for bit in (START_OF_RECORDS * 8..ends[2] * 8).step_by(3) {
         let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);

@@ -10,9 +10,7 @@ use crate::model::access::Needs;
 use crate::model::users::Users;
 use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Write};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{
-    Leased, {self},
-};
+use crate::storage::state::rows::{self, Leased};
 
 impl Applier<'_> {
     pub(super) fn apply_if_allowed(&mut self, write: &Write) -> Result<Outcome, StateError> {

@@ -7,9 +7,7 @@ use crate::model::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rej
 use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
-use crate::storage::state::rows::{
-    DELETED, Deletion, Head, KEY, {self},
-};
+use crate::storage::state::rows::{self, DELETED, Deletion, Head, KEY};
 
 /// Rows that are read at a time.
 pub(super) const AT_ONCE: usize = 1024;
@@ -107,7 +105,8 @@ impl Applier<'_> {
             };
             self.part.existed.push(existed);
         }
-        let (path, existed) = (std::mem::take(&mut self.part.path), std::mem::take(&mut self.part.existed));
+        let path = std::mem::take(&mut self.part.path);
+        let existed = std::mem::take(&mut self.part.existed);
         Ok(Outcome::Txn { revision: self.end_revision(), path, existed })
     }
 
@@ -120,7 +119,8 @@ impl Applier<'_> {
         if let Keys::One(key) = &compare.keys {
             return self.row(key)?.map_or(Ok(compare.holds(None)), |(row, _)| holds(key, &row));
         }
-        let (mut range, mut any) = (rows::range(&[KEY], &compare.keys, None), false);
+        let mut range = rows::range(&[KEY], &compare.keys, None);
+        let mut any = false;
         while !range.is_empty() {
             for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
                 *compared += name.len() + row.len();
@@ -159,7 +159,8 @@ impl Applier<'_> {
             Lifetime::Unchanged => before.and_then(|before| before.lease),
         };
         self.move_key(&put.key, before.and_then(|before| before.lease), lease)?;
-        let (revision, counts) = (self.progress.applied.revision + 1, self.progress.applied.history.is_some());
+        let revision = self.progress.applied.revision + 1;
+        let counts = self.progress.applied.history.is_some();
         let head = Head {
             create: before.map_or(revision, |before| before.create),
             modify: revision,

@@ -9,9 +9,7 @@ use super::keys::AT_ONCE;
 use super::{Applier, encode};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{
-    Lease, Leased, {self},
-};
+use crate::storage::state::rows::{self, Lease, Leased};
 
 impl Applier<'_> {
     pub(super) fn lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {

@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use super::event_log::Start;
 use super::generation::Generation;
 use super::rows::{
-    APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS, {self},
+    self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
 };
 use super::sessions::Sessions;
 use super::{Change, Entry, State, StateError};
@@ -145,7 +145,8 @@ impl<'a> Applier<'a> {
         for (row, value) in self.progress.sessions.rows()? {
             self.set(row, value);
         }
-        let (mut batch, engine) = (std::mem::take(&mut self.batch), self.generation.engine()?);
+        let mut batch = std::mem::take(&mut self.batch);
+        let engine = self.generation.engine()?;
         let mut excess = None;
         if let Some((start, records)) = batch.events {
             let may_block = engine.append_events(start, records.into())?;
@@ -232,7 +233,8 @@ impl<'a> Applier<'a> {
             }
             ClusterOperation::BeginHistory => {
                 // An empty store is at revision 1, as in etcd.
-                let (floor, complete_from) = (applied.revision.max(1), applied.revision.saturating_add(1));
+                let floor = applied.revision.max(1);
+                let complete_from = applied.revision.saturating_add(1);
                 applied.revision = floor;
                 applied.history.get_or_insert(History { floor, complete_from, ..History::default() });
             }
@@ -268,7 +270,8 @@ impl<'a> Applier<'a> {
     /// The first rows of a range, with the changes of this batch: up to `limit`, and about [`BATCH_BYTES`]. They are
     /// removed from the range.
     fn take_rows(&self, range: &mut Range<Vec<u8>>, limit: usize) -> Result<Vec<(Vec<u8>, Bytes)>, StateError> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let mut pending = self.batch.rows.range(range.clone()).peekable();
         let mut stored = self.generation.engine()?.snapshot().within(range);
         let mut next = stored.next().transpose()?;

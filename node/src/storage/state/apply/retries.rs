@@ -9,9 +9,7 @@ use crate::model::idempotency::REMEMBERED_MS;
 use crate::model::session::{Past, SessionOwner, SessionWrite, WriteId, from_idempotency};
 use crate::model::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{
-    EXPIRY, IDEMPOTENCY, {self},
-};
+use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
 
 /// After 32 remembered writes, up to 64 old ones are forgotten. So a backlog shrinks, no entry takes long, and the
 /// search costs little for each write.
@@ -89,7 +87,8 @@ impl Applier<'_> {
     }
 
     fn apply_with_key(&mut self, write: &Write, idempotency: &Idempotency) -> Result<Outcome, StateError> {
-        let (row, stamp_ms) = (rows::row(IDEMPOTENCY, &idempotency.key), self.progress.applied.stamp_ms);
+        let row = rows::row(IDEMPOTENCY, &idempotency.key);
+        let stamp_ms = self.progress.applied.stamp_ms;
         if let Some(remembered) = self.get_decoded::<Remembered>(&row)? {
             if !remembered.is_forgotten(stamp_ms) {
                 return Ok(remembered.answer(idempotency.digest));
@@ -105,7 +104,8 @@ impl Applier<'_> {
 
     /// Removes a few expired records now and then. They count as forgotten even before that.
     fn forget(&mut self, now_ms: u64) -> Result<(), StateError> {
-        let (forgetting, before) = (&mut self.progress.forgetting, now_ms.saturating_sub(REMEMBERED_MS));
+        let forgetting = &mut self.progress.forgetting;
+        let before = now_ms.saturating_sub(REMEMBERED_MS);
         forgetting.remembered += 1;
         if forgetting.remembered < FORGET_EVERY || forgetting.oldest_ms > before {
             return Ok(());

@@ -37,7 +37,8 @@ fn small_batches_are_applied_at_once_unless_the_engine_is_busy() {
     let engine = generation.engine().unwrap();
     // No flush can end before this is dropped.
     let syncing = engine.tree().get_version_history_lock();
-    let (large, mut index) = ("x".repeat(256 << 10), 1);
+    let large = "x".repeat(256 << 10);
+    let mut index = 1;
     while engine.is_calm() {
         index += 1;
         state.apply(&[entry(index, 0, vec![plain(put(&index.to_string(), &large))])]).unwrap();

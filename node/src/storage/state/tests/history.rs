@@ -23,7 +23,8 @@ fn readers_see_all_keys_of_a_prefix_delete_or_none() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
     fill(&state, 1, MANY, "v");
-    let (deletion, last) = (MANY as u64 + 2, format!("p/{:06}", MANY - 1));
+    let deletion = MANY as u64 + 2;
+    let last = format!("p/{:06}", MANY - 1);
     std::thread::scope(|scope| {
         let deleting = scope.spawn(|| apply(&state, 2, 0, plain(delete_prefix("p/"))));
         while !deleting.is_finished() {
@@ -96,7 +97,8 @@ fn a_damaged_history_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     fill(&with_history(&dir), 1, 300, &"v".repeat(200));
     for at in [0, 1, segments(&dir).len() - 1] {
-        let (missing, cut) = (crashed_copy(&dir), crashed_copy(&dir));
+        let missing = crashed_copy(&dir);
+        let cut = crashed_copy(&dir);
         fs::remove_file(&segments(&missing)[at]).unwrap();
         fs::File::options().write(true).open(&segments(&cut)[at]).unwrap().set_len(10).unwrap();
         for copy in [missing, cut] {
@@ -121,7 +123,8 @@ async fn watches_of_the_same_keys_share_old_events() {
     let [mut narrow, mut first, mut later] =
         [(one, 2), (Keys::ALL, 2), (Keys::ALL, 3)].map(|(keys, from)| watches.watch(keys, from));
     assert_eq!(narrow.next().await.unwrap().len(), 1);
-    let (first, later) = (first.next().await.unwrap(), later.next().await.unwrap());
+    let first = first.next().await.unwrap();
+    let later = later.next().await.unwrap();
     assert_eq!((first[0].at.revision, later[0].at.revision), (2, 3));
     assert!(Arc::ptr_eq(&first[1], &later[0]));
 }

@@ -202,7 +202,9 @@ impl Model {
     }
 
     fn run(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let (mut path, mut steps, mut existed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut path = Vec::new();
+        let mut steps = Vec::new();
+        let mut existed = Vec::new();
         flatten(&self.next.0, txn, &mut path, &mut steps);
         for step in &steps {
             match step {
@@ -246,7 +248,8 @@ impl Model {
     }
 
     fn put(&mut self, put: &Put) -> u64 {
-        let (old, revision) = (self.next.0.get(&put.key).cloned(), self.revision + 1);
+        let old = self.next.0.get(&put.key).cloned();
+        let revision = self.revision + 1;
         let kept = || old.clone().expect("that was checked");
         let (value, content_type) = match &put.value {
             Some(value) => (value.clone(), put.content_type.clone()),

@@ -91,13 +91,14 @@ impl Run {
             5 => Lifetime::Unchanged,
             _ => Lifetime::Unlimited,
         };
-        let (value, content_type) =
-            (Some(self.value()).filter(|_| !self.one_in(12)), self.one_in(3).then(|| "a/b".into()));
+        let value = Some(self.value()).filter(|_| !self.one_in(12));
+        let content_type = self.one_in(3).then(|| "a/b".into());
         Put { key: self.key(), value, content_type, lifetime }
     }
 
     fn query(&mut self, is_old: bool) -> PageQuery {
-        let (start_after, revision) = (self.one_in(4).then(|| self.key()), is_old.then(|| self.revision()));
+        let start_after = self.one_in(4).then(|| self.key());
+        let revision = is_old.then(|| self.revision());
         PageQuery {
             keys: self.keys(),
             start_after,
@@ -145,7 +146,8 @@ impl Run {
             48 | 49 => Operation::Revoke(self.lease()).into(),
             50 | 51 => ClusterOperation::Renew(self.lease()).into(),
             52..56 => {
-                let (term, seen) = (self.dice.random_range(1..3), index.saturating_sub(self.dice.random_range(1..4)));
+                let term = self.dice.random_range(1..3);
+                let seen = index.saturating_sub(self.dice.random_range(1..4));
                 ClusterOperation::Expire { term, seen, leases: vec![self.lease(), self.lease()] }.into()
             }
             56 => Operation::Compact(self.revision()).into(),
@@ -166,7 +168,9 @@ impl Run {
         let position = Position { term: 1, index: self.log.len() as u64 };
         // Two and a half minutes for each entry, so that idempotency keys are forgotten.
         let now = position.index * REMEMBERED_MS / 4;
-        let (mut writes, mut expected, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut expected = Vec::new();
+        let mut results = Vec::new();
         for _ in 0..self.dice.random_range(1..6) {
             let write = self.write();
             expected.push(self.model.apply(&write, position, now));
@@ -192,7 +196,8 @@ impl Run {
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
             let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any(&is_lost) {
-                let ran = crate::model::Ran { revision: *revision, path: path.clone(), existed: existed.clone() };
+                let ran =
+                    crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
                 let results = self.state.reader().unwrap().results(txn, ran).unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }
@@ -228,7 +233,8 @@ impl Run {
         let dir = tempfile::tempdir().unwrap();
         let other = open(&dir);
         for (from, to) in [(&*self.state, &other), (&other, &*self.state)] {
-            let (mut reader, mut writer) = (from.view().unwrap().reader().unwrap(), to.receive_snapshot().unwrap());
+            let mut reader = from.view().unwrap().reader().unwrap();
+            let mut writer = to.receive_snapshot().unwrap();
             while let Some(frame) = reader.next_frame().unwrap() {
                 writer.write_frame(&frame).unwrap();
             }
@@ -264,7 +270,8 @@ impl Run {
                 .map(|(at, found)| (at, found.as_ref().map(normal)))
                 .eq(changes.map(|event| (event.at.revision, event.current)))
         );
-        let (id, latest) = (self.lease(), self.model.at(self.model.revision));
+        let id = self.lease();
+        let latest = self.model.at(self.model.revision);
         let with = |id| latest.iter().filter(move |(_, found)| found.lease == Some(id)).map(|(key, _)| key.clone());
         assert_eq!(
             reader.leased(id, None, 100).unwrap(),
@@ -302,7 +309,8 @@ impl Run {
                     break;
                 }
             }
-            let (count, progress) = (watch.events.len(), watch.watcher.progress());
+            let count = watch.events.len();
+            let progress = watch.watcher.progress();
             assert_eq!(Some(&watch.events[..]), expected.get(..count));
             assert!(expected.get(count).is_none_or(|next| next.at.revision > progress), "progress before its events");
             let last = watch.events[count - 1].at.revision;
@@ -326,7 +334,8 @@ impl Run {
             1 => self.snapshot(),
             2 | 3 => drop(self.state.persist().unwrap()),
             4..8 => {
-                let (before, now) = (self.state.history_bytes(), *self.state.progress().borrow());
+                let before = self.state.history_bytes();
+                let now = *self.state.progress().borrow();
                 let limit = if self.one_in(3) { 10_000 } else { u64::MAX };
                 self.state.limit_history(limit);
                 self.state.delete_history(&now).unwrap();
@@ -342,7 +351,8 @@ impl Run {
                 }
             }
             8..16 if self.model.floor.is_some() => {
-                let (keys, from) = (self.keys(), self.revision().max(self.model.complete_from));
+                let keys = self.keys();
+                let from = self.revision().max(self.model.complete_from);
                 self.watch(keys, from.max(self.model.floor.unwrap_or(0)));
             }
             16..32 if !self.watchers.is_empty() => self.check_watch().await,
@@ -358,7 +368,8 @@ async fn the_state_agrees_with_the_model() {
     for seed in 0..std::env::var("SEEDS").map_or(12, |count| count.parse().unwrap()) {
         eprintln!("seed {seed}");
         let dir = tempfile::tempdir().unwrap();
-        let (dice, state) = (StdRng::seed_from_u64(seed), Arc::new(open(&dir)));
+        let dice = StdRng::seed_from_u64(seed);
+        let state = Arc::new(open(&dir));
         let (watchers, model, log) = Default::default();
         let mut run = Run { dice, dir, watches: watches(&state), state, watchers, model, log, seen };
         for _ in 0..150 {

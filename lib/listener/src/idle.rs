@@ -31,9 +31,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::Limits;
-use crate::tls::{
-    Peer, Socket, {self},
-};
+use crate::tls::{self, Peer, Socket};
 
 /// How often the connections are checked, and how exact their limits are.
 const TICK: Duration = Duration::from_secs(1);
