@@ -50,7 +50,7 @@
 //! - The core stores nothing. The driver must save each new stamp of the member
 //!   ([`Output::PersistStamp`](swim::Output::PersistStamp)).
 //!
-//! Start reading at [`swim`]. `docs/wire.md` describes the wire format.
+//! Start reading at [`swim`]. `docs/internals/wire.md` describes the wire format.
 
 pub mod election;
 #[cfg(feature = "fuzzing")]

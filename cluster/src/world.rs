@@ -1,8 +1,8 @@
 //! Sockets, the wall clock, random numbers, hash keys and blocking threads.
 //!
 //! The driver and the node use only these, so a whole node can also run in a simulated world (`--cfg simulated`, see
-//! `docs/reliability.md`). There, everything follows from one seed. Otherwise this module re-exports the system and
-//! tokio. Time always comes from tokio.
+//! `docs/internals/testing.md`). There, everything follows from one seed. Otherwise this module re-exports the system
+//! and tokio. Time always comes from tokio.
 
 #[cfg(simulated)]
 pub use simulated::*;

@@ -10,7 +10,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No node of {{ $labels.job }} has a leader."
-          description: Writes probably fail. Run `muster doctor` and start the missing nodes. If most disks are lost, follow docs/recovery.md.
+          description: Writes probably fail. Run `muster doctor` and start the missing nodes. If most disks are lost, follow docs/operations/recovery.md.
 
       - alert: MusterNodeDown
         expr: up{job="muster"} == 0

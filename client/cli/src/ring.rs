@@ -70,7 +70,8 @@ enum Action {
 If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
   muster remove n3; muster remove n4
   muster ring forget --force n3; muster ring forget --force n4
-These commands need a leader. If the lost nodes were a majority of the voters, see docs/recovery.md.
+These commands need a leader. If the lost nodes were a majority of the voters, see
+docs/operations/recovery.md.
 
 The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node owns slots.")]
 struct Forget {

@@ -3,7 +3,7 @@
 //! Messages with the same fields share a type. The alternatives of a `oneof` are plain fields, which look the same on the
 //! wire.
 
-#![allow(missing_docs, reason = "etcd documents these fields, and docs/etcd.md lists the differences")]
+#![allow(missing_docs, reason = "etcd documents these fields, and docs/guide/etcd.md lists the differences")]
 
 use bytes::Bytes;
 

@@ -71,7 +71,7 @@ pub struct Flags {
 
     /// A file with the cluster's keys, one in each line (`muster keys generate` makes one). With keys, the traffic
     /// between nodes is authenticated and encrypted. None by default, for a first try on a private network. The node
-    /// rewrites the file when `muster keys` changes the keys. See docs/security.md.
+    /// rewrites the file when `muster keys` changes the keys. See docs/operations/peer-keys.md.
     #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
     pub keys_file: Option<PathBuf>,
 
@@ -179,12 +179,13 @@ pub enum Command {
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows the contents of the disk, so that
     /// you can compare the remaining ones, and what would be lost. With --confirm, the node becomes the only voter of a
-    /// new cluster with the data of this disk. Other old disks cannot take part in it. Read docs/recovery.md.
+    /// new cluster with the data of this disk. Other old disks cannot take part in it. Read
+    /// docs/operations/recovery.md.
     Recover(Recover),
     /// Makes the data directory of a new cluster's first node from a backup, or from a snapshot file of etcd
     ///
     /// The directory must be empty. Start this node on it, and the other nodes with empty directories. Read
-    /// docs/backup.md.
+    /// docs/operations/backup.md.
     Restore {
         /// The file from `muster backup` or `etcdctl snapshot save`
         file: PathBuf,
@@ -443,9 +444,8 @@ mod tests {
 
     #[test]
     fn the_reference_names_every_flag_and_no_other() {
-        let text = include_str!("../../../docs/reference.md");
-        let part = text.split("\n## ").find(|part| part.starts_with("muster-node\n")).unwrap();
-        let rows = part.lines().filter_map(|line| line.strip_prefix("| `--")?.split(['`', ' ']).next());
+        let text = include_str!("../../../docs/reference/node.md");
+        let rows = text.lines().filter_map(|line| line.strip_prefix("| `--")?.split(['`', ' ']).next());
         let named: Vec<&str> = rows.collect();
         let command = Flags::command();
         let known: Vec<&str> = command.get_arguments().filter_map(|arg| arg.get_long()).collect();

@@ -17,8 +17,8 @@ use crate::members::identity::Identity;
 const NOTE: &str = "setting-aside";
 /// The folder's name before its id.
 const PREFIX: &str = "set-aside-";
-/// The node's entries in its data dir (docs/storage.md). The lock stays, because other processes may wait for it.
-/// `ring` stays, too: the new node gives its records to their owners.
+/// The node's entries in its data dir (docs/internals/storage.md). The lock stays, because other processes may wait for
+/// it. `ring` stays, too: the new node gives its records to their owners.
 /// Temporary files that a crash left stay as well, because the node overwrites them.
 const OURS: [&str; 8] = ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
 

@@ -10,7 +10,7 @@
 //! DIR/state/      the engine in use, and one that receives a snapshot
 //! ```
 //!
-//! `docs/storage.md` has the formats, and describes how each kind of damage is handled.
+//! `docs/internals/storage.md` has the formats, and describes how each kind of damage is handled.
 
 use std::fmt;
 use std::fs::{File, TryLockError};

@@ -252,7 +252,7 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     muster(&[["keys", "remove", &old].as_slice(), &more].concat()).await.exits(4);
 }
 
-/// The rolling change from an unencrypted to an encrypted cluster, as described in `docs/security.md`, and back.
+/// The rolling change from an unencrypted to an encrypted cluster, and back (`docs/operations/peer-keys.md`).
 #[tokio::test(flavor = "multi_thread")]
 async fn encryption_is_enabled_by_a_rolling_restart() {
     let key = new_key().await;

@@ -12,7 +12,7 @@ use uuid::Uuid;
 /// 60 s for a restart of all nodes, a replacement and a copy of the data.
 const LATER: Duration = Duration::from_secs(60);
 
-/// The stamp, term and index that one node has stored about another in its `witness` file (docs/storage.md).
+/// The stamp, term and index that one node has stored about another in its `witness` file (docs/internals/storage.md).
 fn remembered(cluster: &Cluster, by: usize, of: Uuid) -> [u64; 3] {
     let bytes = std::fs::read(cluster.nodes[by].dir().join("witness")).unwrap_or_default();
     let row = bytes.get(16..).unwrap_or_default().chunks_exact(40).find(|row| row[..16] == *of.as_bytes());

@@ -182,7 +182,7 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
     found.into_iter().map(|(_, path)| path).collect()
 }
 
-/// Start and end of each record in a segment, according to `docs/storage.md`.
+/// Start and end of each record in a segment, according to `docs/internals/storage.md`.
 fn records(segment: &Path) -> Vec<(u64, u64)> {
     let bytes = fs::read(segment).unwrap();
     let generation = &bytes[16..24];

@@ -12,7 +12,7 @@ use muster_e2e::{Cluster, Plan, eventually};
 
 const MB: usize = 1_000_000;
 
-/// The smallest disk that is supported (docs/reference.md).
+/// The smallest disk that is supported (docs/operations/sizing.md).
 const SMALLEST: u64 = 256 * MB as u64;
 
 /// A node that founds a cluster by itself, on an empty disk of this size. `None`: this machine does not let us.

@@ -1,5 +1,5 @@
-//! Short torture runs with fixed seeds, which also keep the torture itself working. `docs/reliability.md` describes
-//! longer runs.
+//! Short torture runs with fixed seeds, which also keep the torture itself working. `docs/internals/testing.md`
+//! describes longer runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::path::Path;

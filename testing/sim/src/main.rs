@@ -3,7 +3,7 @@
 
 #[cfg(not(simulated))]
 fn main() -> std::process::ExitCode {
-    eprintln!("this program needs the simulated world; docs/reliability.md shows how to build it");
+    eprintln!("this program needs the simulated world; docs/internals/testing.md shows how to build it");
     std::process::ExitCode::from(2)
 }
 

@@ -271,13 +271,13 @@ impl Report {
         let needed = voters.len() / 2 + 1;
         let old = voters.intersection(&self.old_disks).count();
         if old > 0 && voters.len() - old < needed {
-            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file `witness` in every data dir, and start them (docs/storage.md).".to_owned();
+            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file `witness` in every data dir, and start them (docs/internals/storage.md).".to_owned();
         }
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
             return "Enough voters are up. Check below which of them cannot reach each other. An election takes less than a second.".to_owned();
         }
         format!(
-            "{needed} of {} voters must be up. Bring back {}{}. No data is lost meanwhile. (If their disks are lost for good, see docs/recovery.md.)",
+            "{needed} of {} voters must be up. Bring back {}{}. No data is lost meanwhile. (If their disks are lost for good, see docs/operations/recovery.md.)",
             voters.len(),
             if missing.len() == 1 { "" } else { "enough of " },
             self.names(&missing)

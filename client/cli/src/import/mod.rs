@@ -49,7 +49,7 @@ const LEASE_CHECK: Duration = Duration::from_secs(2);
 ///
 /// With --follow, it then applies each change until you stop it. To switch over, stop etcd's clients, press ctrl-C, wait
 /// for the exit status 0, and start the clients with Muster's addresses. Users are not copied; `muster restore` reads
-/// them from a snapshot file of etcd. See docs/etcd.md.
+/// them from a snapshot file of etcd. See docs/operations/from-etcd.md.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]

@@ -1,4 +1,4 @@
-//! The wire format. `docs/wire.md` describes it byte by byte.
+//! The wire format. `docs/internals/wire.md` describes it byte by byte.
 
 mod codec;
 mod envelope;

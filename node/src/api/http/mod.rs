@@ -472,7 +472,7 @@ mod tests {
 
     #[test]
     fn the_reference_names_every_call() {
-        let text = include_str!("../../../../docs/reference.md");
+        let text = include_str!("../../../../docs/reference/http.md");
         for (_, path, methods) in ROUTES {
             for method in methods.split(", ").filter(|method| *method != "HEAD") {
                 assert!(text.contains(&format!("| `{method} {path}`")), "{method} {path}");

@@ -32,7 +32,7 @@ use crate::storage::{self, Position, Storage, StorageOptions};
 /// How the data in a data dir of etcd gets into Muster. Only etcd can replay its log, so it has to run once more.
 pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data dir, because the last writes may be only in its log. Then \
     run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost its majority, see \
-    \"From a data dir\" in docs/etcd.md";
+    \"From a data dir\" in docs/operations/from-etcd.md";
 
 const MARKER: &str = "restoring";
 /// The start of 2026, in seconds since 1970.

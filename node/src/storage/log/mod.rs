@@ -21,7 +21,7 @@
 //! - A full disk is not an error. Jobs wait for space, and [`Log::appendable_bytes`] tells how much can be appended
 //!   without waiting.
 //!
-//! `docs/storage.md` has the formats.
+//! `docs/internals/storage.md` has the formats.
 
 use std::collections::VecDeque;
 use std::path::Path;

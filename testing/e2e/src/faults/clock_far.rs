@@ -12,7 +12,7 @@ use crate::clock::Shift;
 use crate::torture::World;
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
-/// Five years: how far an incarnation may be ahead (`docs/identity.md`).
+/// Five years: how far an incarnation may be ahead (`docs/operations/identity.md`).
 const FOLLOWED: u32 = 5;
 /// A hundred years: the kernel rejects clocks that are much further ahead.
 const FARTHEST: u32 = 100;

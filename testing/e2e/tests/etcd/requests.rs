@@ -1,6 +1,6 @@
 //! Random requests over a few keys, leases, users and roles. Many of them are invalid.
 //!
-//! They avoid the differences that `docs/etcd.md` lists. A comment marks each such place.
+//! They avoid the differences that `docs/guide/etcd.md` lists. A comment marks each such place.
 
 use bytes::Bytes;
 use muster_etcd_wire::messages::*;

@@ -1,4 +1,4 @@
-//! Reads the messages between nodes from the bytes of their connections. `docs/wire.md` describes the format.
+//! Reads the messages between nodes from the bytes of their connections. `docs/internals/wire.md` describes the format.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
