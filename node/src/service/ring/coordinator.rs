@@ -1,84 +1,175 @@
-//! Carries out a client's request as an owner of the key, see [`muster_ring_core::operation`].
+//! Reads and writes keys for clients.
+//!
+//! The node that receives a request passes it to an owner of the key, which may be the node itself. If that owner is
+//! silent or fails, the next owner gets the same request. The owner carries the request out, see [`Running`].
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use muster_ring_core::operation::Failure;
+use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
-use muster_ring_core::{Attempt, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Write};
-use tokio::time::{Instant, timeout, timeout_at};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Write};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
 
-use super::ANSWER;
-use super::service::Ring;
+use super::figures::Figures;
+use super::hints::Hints;
+use super::planner::Planner;
+use super::running::{Prepared, Running};
+use super::shared::RingShared;
 use super::wire::{Found, RingAnswer, RingCall, RingError, RingRequest, Try};
-use crate::peers::rpc::{Pending, RpcError};
-use crate::storage::ring::{Merging, RingKey, RingStore};
+use crate::peers::rpc::RpcError;
 
-/// 30 ms: if an owner takes longer to answer, the others are asked as well. It may have just failed.
-const HEDGE_DELAY: Duration = Duration::from_millis(30);
+/// The pause before a request tries the owners again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long an owner has for a request before another one is asked: a quarter of the time-out, but at least this.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An operation that this node carries out. It also ends early, when the connection of the client or of the node that has
-/// forwarded it is lost.
-struct Running<'a> {
-    ring: &'a Ring,
-    store: Arc<RingStore>,
-    layout: Arc<Layout>,
-    /// The horizon when the operation began, before it read any copy.
-    horizon: u64,
-    me: NodeNumber,
-    key: RingKey,
-    /// The write's attempt, with its age as of `began`; `None` for a read.
-    attempt: Option<Attempt>,
-    began: Instant,
-    operation: Operation,
-    /// In a read, this node's copy. Other owners send theirs only if it differs.
-    own: Option<Record>,
-    /// Requests to other owners that are under way.
-    asked: Vec<Asked>,
-    /// This node's own copy on its way to the disk: the round, and the reply afterwards.
-    storing: Option<(Merging, u32, Reply)>,
-    /// The reasons that owners gave for a failure.
-    reasons: Vec<(NodeNumber, String)>,
+/// Handles the requests of this node's clients, and those that other nodes forward.
+pub(super) struct Coordinator {
+    shared: Arc<RingShared>,
+    /// Creates the ring for the first request.
+    planner: Arc<Planner>,
+    /// Tells the repairer about writes that an owner has missed.
+    hints: Arc<Hints>,
+    figures: Arc<Figures>,
+    /// Runs the tasks that wait for late replies, so that these wake no HTTP thread.
+    runtime: Handle,
 }
 
-struct Asked {
-    owner: NodeNumber,
-    round: u32,
-    has_copy: bool,
-    answer: Pending<RingCall>,
-}
+impl Coordinator {
+    pub(super) fn new(
+        shared: Arc<RingShared>,
+        planner: Arc<Planner>,
+        hints: Arc<Hints>,
+        figures: Arc<Figures>,
+    ) -> Self {
+        Self { shared, planner, hints, figures, runtime: Handle::current() }
+    }
 
-impl Ring {
+    /// Reads or writes a key. The first request of a cluster creates the ring.
+    pub(super) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
+        let result = self.ask_owners(request).await;
+        self.figures.answered(&result);
+        result
+    }
+
+    async fn ask_owners(&self, mut request: RingRequest) -> Result<Found, RingError> {
+        let timeout = request.timeout.min(MAX_REQUEST);
+        let mut now = Instant::now();
+        let deadline = now + timeout;
+        // A later try would time out, and turn a refusal into an unknown outcome.
+        let last_try = deadline - timeout / 10;
+        // Set once an attempt may have applied the write: that attempt's age, and when it was measured.
+        let mut doubt = request.change.as_ref().and_then(|change| change.sent_before).map(|age| (age, now));
+        self.planner
+            .create(deadline)
+            .await
+            .map_err(|why| if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why })?;
+        let another_attempt = || (world::random() as u32).max(1);
+        let mut this_try = Try { attempt: doubt.map_or(0, |_| another_attempt()), version: 0 };
+        let mut why = None;
+        'again: loop {
+            let layout = self.shared.layout();
+            this_try.version = this_try.version.max(layout.version);
+            for owner in self.owners(&layout, &request) {
+                now = Instant::now();
+                if now >= last_try {
+                    break;
+                }
+                request.timeout = (deadline - now).min(MIN_ATTEMPT_TIMEOUT.max(timeout / 4));
+                if let Some(change) = &mut request.change {
+                    change.sent_before = doubt.map(|(age, then)| age.saturating_add(now - then));
+                }
+                match self.ask_owner(owner, request.clone(), this_try).await {
+                    Err(RingError::Moved(version)) if version > this_try.version => {
+                        this_try.version = version;
+                        continue 'again;
+                    }
+                    Err(RingError::NotOwner | RingError::Moved(_)) => {}
+                    Err(error @ RingError::TooFew(_)) => why = Some(error),
+                    // An owner that has tried knows more than one that could not begin.
+                    Err(error @ (RingError::NotReady(_) | RingError::Storage(_))) => why = why.or(Some(error)),
+                    // An earlier attempt may still add its value.
+                    Err(error @ RingError::TooManySiblings { .. }) if doubt.is_some() => {
+                        return Err(RingError::Unknown(error.to_string()));
+                    }
+                    Err(RingError::Unknown(reason)) => {
+                        doubt.get_or_insert((Duration::ZERO, now));
+                        this_try.attempt = another_attempt();
+                        why = Some(RingError::TooFew(reason));
+                    }
+                    result => return result,
+                }
+            }
+            if Instant::now() + RETRY_DELAY >= last_try {
+                let why = why.unwrap_or_else(|| RingError::TooFew("no owner of the key was reached".to_owned()));
+                return Err(if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why });
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn ask_owner(&self, owner: Uuid, mut request: RingRequest, this_try: Try) -> Result<Found, RingError> {
+        if owner == self.shared.me {
+            return self.coordinate(request, this_try).await;
+        }
+        self.figures.forwarded();
+        let is_write = request.change.is_some();
+        let timeout = request.timeout;
+        // The rest of the time is for the answer, so that a refusal does not become an unknown outcome.
+        request.timeout -= timeout / 10;
+        let silent = || format!("{} did not answer", self.shared.view.name(owner));
+        match self.shared.calls.call(owner, RingCall::Forward(request, this_try), timeout).await {
+            Ok(RingAnswer::Done(result)) => result,
+            Err(RpcError::Lost(_)) if is_write => Err(RingError::Unknown(silent())),
+            Ok(_) | Err(_) => Err(RingError::NotReady(silent())),
+        }
+    }
+
+    /// The owners that can carry a request out, the best one first. Writes of a key go to the same owner, where they do not
+    /// disturb each other. A read may begin here.
+    fn owners(&self, layout: &Layout, request: &RingRequest) -> Vec<Uuid> {
+        let Some(slot) = layout.slot(layout.hash(&request.key)) else { return Vec::new() };
+        let mut owners: Vec<Uuid> = slot.readers().iter().filter_map(|node| layout.id(*node)).collect();
+        // The first owner has probably left the earlier attempt unanswered. Gossip takes seconds to notice.
+        if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
+            owners.reverse();
+        }
+        owners.sort_by_key(|id| (request.change.is_some() || *id != self.shared.me, !self.shared.is_alive(*id)));
+        owners
+    }
+
     /// Reads or writes a key. [`RingError::NotOwner`] and [`RingError::Moved`]: this node has done nothing.
     pub(super) async fn coordinate(&self, request: RingRequest, this_try: Try) -> Result<Found, RingError> {
         let RingRequest { key, change, consistency, timeout } = request;
         let began = Instant::now();
         let deadline = began + timeout.min(MAX_REQUEST);
-        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.is_full() {
-            return Err(RingError::NotReady(format!("the disk of {} is full", self.view.name(self.me))));
+        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_full() {
+            return Err(RingError::NotReady(format!("the disk of {} is full", self.shared.view.name(self.shared.me))));
         }
-        if self.layout.borrow().number(self.me).is_none() {
+        if self.shared.layouts.borrow().number(self.shared.me).is_none() {
             return Err(RingError::NotOwner);
         }
         let late = |why: &str| RingError::TooFew(format!("{why} took too long"));
-        let store = timeout_at(deadline, self.store()).await.map_err(|_| late("opening the files of the ring"))?;
+        let store = timeout_at(deadline, self.shared.replica.store())
+            .await
+            .map_err(|_| late("opening the files of the ring"))?;
         let store = store.map_err(|error| RingError::Storage(error.0))?;
-        let key = self.ring_key(&key);
+        let key = self.shared.layouts.ring_key(&key);
         let loaded = timeout_at(deadline, store.load(&key)).await.map_err(|_| late("reading the key from the disk"))?;
-        loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.view.name(self.me))))?;
+        loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
         let _writing = match &change {
             Some(_) => Some(
-                timeout_at(deadline, self.actors.lock(key.hash()))
+                timeout_at(deadline, self.shared.replica.actors.lock(key.hash()))
                     .await
                     .map_err(|_| late("other writes to this key"))?,
             ),
             None => None,
         };
-        let layout = self.layout();
+        let layout = self.shared.layout();
         let me = store.number;
         let slot = layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone();
         if !slot.readers().contains(&me) {
@@ -96,219 +187,17 @@ impl Ring {
         let write = change.map(|change| Write {
             id: change.id,
             is_repeated: change.sent_before.is_some(),
-            actor: self.actors.of(me, key.hash()),
-            now: self.timestamp(&layout),
+            actor: self.shared.replica.actors.of(me, key.hash()),
+            now: self.shared.replica.actors.timestamp(&layout),
             seen: change.seen,
             value: change.value,
             content_type: change.content_type,
         });
-        let is_away = |node: &NodeNumber| self.live_id(&layout, *node).is_none();
-        let coordinator = Coordinator { me, away: slot.readers().iter().copied().filter(is_away).collect() };
+        let is_away = |node: &NodeNumber| self.shared.live_id(&layout, *node).is_none();
+        let away = slot.readers().iter().copied().filter(is_away).collect();
+        let coordinator = muster_ring_core::Coordinator { me, away };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let horizon = layout.horizon;
-        let own = None;
-        let asked = Vec::new();
-        let storing = None;
-        let reasons = Vec::new();
-        Running { ring: self, store, layout, horizon, me, key, attempt, began, operation, own, asked, storing, reasons }
-            .run(deadline)
-            .await
-    }
-}
-
-impl Running<'_> {
-    async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
-        let mut until = deadline.min(self.began + HEDGE_DELAY);
-        loop {
-            match self.operation.poll() {
-                #[cfg(simulated)]
-                Some(Output::Store(_, record))
-                    if self.attempt.is_none() && super::BrokenRule::NoWriteBack.applies() =>
-                {
-                    return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
-                }
-                Some(Output::Read(owner)) => self.read(owner, false),
-                Some(Output::Vote(owner)) => self.read(owner, true),
-                Some(Output::Offer(owner, record)) => self.send_copy(owner, &record, self.attempt()),
-                Some(Output::Store(owner, record)) if owner == self.me => self.store_own(&record),
-                Some(Output::Store(owner, record)) => self.send_copy(owner, &record, None),
-                Some(Output::End(Ok(answer))) => {
-                    let owners = self.layout.slot(self.key.hash()).map_or(0, |slot| slot.readers().len());
-                    let copies = answer.copies.min(owners);
-                    return Ok(Found { record: Arc::unwrap_or_clone(answer.record), copies, owners });
-                }
-                Some(Output::End(Err(failure))) => {
-                    if failure != Failure::Moved || !self.follow_the_move(deadline).await {
-                        return Err(self.explain(failure));
-                    }
-                }
-                None if self.operation.is_held_up() && self.withdraw_offer() => {}
-                None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
-                    // This node may have been paused. Another owner may carry the request out by now.
-                    _ if Instant::now() >= deadline => self.operation.give_up(),
-                    Ok((owner, round, reply)) => self.operation.handle(owner, round, reply),
-                    Err(_) => {
-                        self.operation.hurry();
-                        until = deadline;
-                    }
-                },
-            }
-        }
-    }
-
-    /// A write grows older while it waits here.
-    fn attempt(&self) -> Option<Attempt> {
-        self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
-    }
-
-    fn read(&mut self, owner: NodeNumber, votes: bool) {
-        let epoch = self.operation.epoch();
-        let attempt = self.attempt();
-        if owner != self.me {
-            let digest = self.own.as_ref().map(|own| self.key.digest(own));
-            return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
-        }
-        // An earlier attempt may have the votes of owners that this one does not ask.
-        let spans_a_move = |attempt: Attempt| attempt.number != 0 && self.ring.layouts.used_before(attempt.age) < epoch;
-        let answer = match votes && attempt.is_some_and(spans_a_move) {
-            true => RingAnswer::Copy(Record::default(), Recall::Unsure),
-            false => self.ring.own_copy(&self.store, epoch, &self.key, attempt, votes),
-        };
-        if let (RingAnswer::Copy(own, _), None) = (&answer, attempt) {
-            self.own = Some(own.clone());
-        }
-        let reply = self.reply(owner, Ok(answer));
-        self.operation.handle(owner, self.operation.round(), reply);
-    }
-
-    fn send_copy(&mut self, owner: NodeNumber, record: &Record, offered: Option<Attempt>) {
-        let horizon = self.horizon;
-        let epoch = self.operation.epoch();
-        let key = self.key.name();
-        self.send(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
-    }
-
-    fn send(&mut self, owner: NodeNumber, call: RingCall) {
-        let id = self.layout.id(owner).unwrap_or_default();
-        let round = self.operation.round();
-        let has_copy = matches!(call, RingCall::Store { .. });
-        self.asked.push(Asked { owner, round, has_copy, answer: self.ring.calls.send(id, call) });
-    }
-
-    /// Merges a copy into this node's own, in any epoch in which it holds the slot: the next write has to know it.
-    fn store_own(&mut self, record: &Record) {
-        let layout = self.ring.layout.borrow();
-        let round = self.operation.round();
-        let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
-        let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
-        let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
-        match may_store.then(|| self.store.merge(self.key.clone(), record)) {
-            Some(Ok(merging)) => {
-                self.storing = Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::Later }));
-            }
-            Some(Err(_)) | None => {
-                // Another owner may have this write, and this node does not know it.
-                self.ring.actors.replace(self.key.hash());
-                self.operation.handle(self.me, round, if is_in_epoch { Reply::Failed } else { Reply::Later });
-            }
-        }
-    }
-
-    /// Withdraws an offer that still waits for a connection. Returns whether there was one.
-    fn withdraw_offer(&mut self) -> bool {
-        let Some(at) = self.asked.iter().position(|asked| asked.has_copy && asked.answer.withdraw()) else {
-            return false;
-        };
-        let Asked { owner, round, .. } = self.asked.swap_remove(at);
-        self.ring.hints.note(owner, self.key.key());
-        self.operation.handle(owner, round, Reply::Failed);
-        true
-    }
-
-    /// The next reply, with its owner and its round.
-    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<(NodeNumber, u32, Reply)> {
-        for at in 0..self.asked.len() {
-            if let Poll::Ready(answer) = self.asked[at].answer.poll_unpin(context) {
-                let Asked { owner, round, has_copy, .. } = self.asked.swap_remove(at);
-                let reply = self.reply(owner, answer);
-                if has_copy && !matches!(reply, Reply::Stored | Reply::Copy(..)) {
-                    self.ring.hints.note(owner, self.key.key());
-                }
-                return Poll::Ready((owner, round, reply));
-            }
-        }
-        let stored = self.storing.as_mut().map(|(merging, ..)| merging.poll_unpin(context));
-        if let Some(Poll::Ready(stored)) = stored
-            && let Some((_, round, reply)) = self.storing.take()
-        {
-            return Poll::Ready((self.me, round, stored.map_or(Reply::Lost, |()| reply)));
-        }
-        Poll::Pending
-    }
-
-    fn reply(&mut self, owner: NodeNumber, answer: Result<RingAnswer, RpcError>) -> Reply {
-        match answer {
-            Ok(RingAnswer::Copy(record, recall)) => Reply::Copy(record, recall),
-            Ok(RingAnswer::Same) if let Some(own) = &self.own => Reply::Copy(own.clone(), Recall::New),
-            Ok(RingAnswer::Stored) => Reply::Stored,
-            Ok(RingAnswer::Later) => Reply::Later,
-            Ok(RingAnswer::Failed(why)) => {
-                self.reasons.push((owner, why));
-                Reply::Failed
-            }
-            Err(RpcError::Unsent(_) | RpcError::Overloaded) => Reply::Failed,
-            Ok(_) | Err(RpcError::Lost(_)) => Reply::Lost,
-        }
-    }
-
-    /// Waits until this node knows a later step of the key's slot. Returns whether the operation continues in it.
-    async fn follow_the_move(&mut self, deadline: Instant) -> bool {
-        let mut layout = self.ring.layout.clone();
-        let hash = self.key.hash();
-        let epoch = self.operation.epoch();
-        let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_in_epoch(hash, epoch)));
-        let has_moved = matches!(has_moved.await, Ok(Ok(_)));
-        self.layout = self.ring.layout();
-        has_moved && self.layout.slot(hash).is_some_and(|slot| self.operation.restart(slot.clone()))
-    }
-
-    fn explain(&self, failure: Failure) -> RingError {
-        let name = |node: &NodeNumber| {
-            let reason = self.reasons.iter().find(|(owner, _)| owner == node);
-            self.layout.name(*node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
-        };
-        let error = match failure {
-            Failure::TooFew(missing) => {
-                let missing = missing.iter().map(name).collect::<Vec<_>>().join(", ");
-                RingError::TooFew(format!("too few owners of the key have answered; missing: {missing}"))
-            }
-            Failure::Unsure => {
-                RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
-            }
-            Failure::Moved => RingError::Moved(self.layout.version),
-            Failure::TooManySiblings(record) => {
-                RingError::TooManySiblings { context: record.vector().to_context(self.key.key()) }
-            }
-        };
-        if self.operation.may_apply() { RingError::Unknown(error.to_string()) } else { error }
-    }
-}
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        if self.operation.is_in_doubt() {
-            self.ring.actors.replace(self.key.hash());
-            return;
-        }
-        // Owners that have not answered yet still get their copies. One may refuse the offer that another has taken.
-        for Asked { owner, answer, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
-            let hints = self.ring.hints.clone();
-            let key = self.key.name();
-            self.ring.runtime.spawn(async move {
-                if !matches!(timeout(ANSWER, answer).await, Ok(Ok(RingAnswer::Stored))) {
-                    hints.note(owner, &key);
-                }
-            });
-        }
+        let prepared = Prepared { store, layout, key, attempt, began, operation };
+        Running::new(&self.shared, &self.hints, &self.runtime, prepared).run(deadline).await
     }
 }

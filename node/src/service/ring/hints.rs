@@ -1,25 +1,17 @@
 //! Keys of which another owner has missed a write, for example because it was down. This node sends their records once
 //! the owner answers again.
 //!
-//! The comparison of all records (`repair`) finds the same keys, but later, and it has to read whole ranges. So nothing
+//! The comparison of all records (`repairer`) finds the same keys, but later, and it has to read whole ranges. So nothing
 //! depends on hints: they are in memory only, and there is a limit. A hint contains no value, so no old value returns.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use muster_ring_core::NodeNumber;
+use muster_ring_core::{Layout, NodeNumber};
 use parking_lot::Mutex;
-use tokio::time::sleep;
-
-use super::service::Ring;
 
 /// The most keys for one owner. The comparison finds the others.
 const MAX_KEYS: usize = 100_000;
-/// How often this node looks whether an owner is back.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Records that are sent at once. Only a thousand requests may wait for a peer, those of clients included.
 const AT_ONCE: usize = 128;
 
@@ -42,53 +34,19 @@ impl Hints {
         self.0.lock().values().map(|keys| keys.len() as u64).sum()
     }
 
-    fn take_some(&self, owner: NodeNumber) -> Vec<Bytes> {
+    /// Removes and returns as many keys as can be sent to the owner at once.
+    pub(super) fn take_some(&self, owner: NodeNumber) -> Vec<Bytes> {
         let mut hints = self.0.lock();
         let Some(keys) = hints.get_mut(&owner) else { return Vec::new() };
         std::iter::from_fn(|| keys.pop_first()).take(AT_ONCE).map(Bytes::from).collect()
     }
-}
 
-/// Runs until the node stops.
-pub(super) async fn run(ring: Arc<Ring>) {
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let layout = ring.layout();
-        let owners: Vec<NodeNumber> = {
-            let mut hints = ring.hints.0.lock();
-            let is_member = |owner: &NodeNumber| layout.members.get(owner).is_some_and(|member| member.left.is_none());
-            hints.retain(|owner, keys| !keys.is_empty() && is_member(owner));
-            hints.keys().copied().collect()
-        };
-        join_all(owners.into_iter().map(|owner| ring.send_missed(owner))).await;
-    }
-}
-
-impl Ring {
-    /// Sends an owner the present records of the keys of which it has missed a write, if it answers.
-    pub(super) async fn send_missed(&self, owner: NodeNumber) {
-        loop {
-            if self.live_id(&self.layout(), owner).is_none() {
-                return;
-            }
-            let send = async |key: Bytes| {
-                // The owner may have given up the key meanwhile.
-                if self.epoch_of(&key, owner).is_none() {
-                    return true;
-                }
-                let is_done = self.send_record(owner, &self.ring_key(&key)).await;
-                if is_done {
-                    self.figures.exchanged()
-                } else {
-                    self.hints.note(owner, &key)
-                }
-                is_done
-            };
-            let sent = join_all(self.hints.take_some(owner).into_iter().map(send)).await;
-            if sent.is_empty() || sent.contains(&false) {
-                return;
-            }
-        }
+    /// Drops the hints for members that have left. Returns the owners for which hints remain.
+    pub(super) fn prune(&self, layout: &Layout) -> Vec<NodeNumber> {
+        let mut hints = self.0.lock();
+        let is_member = |owner: &NodeNumber| layout.members.get(owner).is_some_and(|member| member.left.is_none());
+        hints.retain(|owner, keys| !keys.is_empty() && is_member(owner));
+        hints.keys().copied().collect()
     }
 }
 

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_ring_core::{HashRange, NodeNumber};
+use uuid::Uuid;
 
-use super::ANSWER;
-use super::service::Ring;
-use super::wire::{RingAnswer, RingCall};
+use super::CALL_TIMEOUT;
+use super::shared::RingShared;
+use super::wire::{KeysQuery, RingAnswer, RingCall};
 use crate::storage::state::StateError;
 
 /// A page of keys.
@@ -25,73 +26,75 @@ pub(crate) struct Keys {
     pub(crate) missing: Vec<usize>,
 }
 
-impl Ring {
-    /// The next keys with a value that begin with `prefix`. An owner may lack writes of the last seconds.
-    pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Keys {
-        let layout = self.layout();
-        let mut open: BTreeSet<usize> = (0..layout.slots.len()).collect();
-        let mut silent: BTreeSet<NodeNumber> = BTreeSet::new();
-        let mut answers = Vec::new();
-        while !open.is_empty() {
-            let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
-            for at in &open {
-                let owners = layout.slots.get(*at).map(|slot| slot.readers()).unwrap_or_default();
-                let is_dead = |owner: &&NodeNumber| self.live_id(&layout, **owner).is_none();
-                if let Some(owner) = owners.iter().filter(|owner| !silent.contains(owner)).min_by_key(is_dead) {
-                    asked.entry(*owner).or_default().push(*at);
-                }
-            }
-            if asked.is_empty() {
-                break;
-            }
-            let answered = join_all(asked.into_iter().map(async |(owner, slots)| {
-                let Some(id) = layout.id(owner) else { return (owner, slots, None) };
-                let prefix = prefix.clone();
-                let after = after.clone();
-                let version = layout.version;
-                let slot_count = layout.slots.len();
-                let call = RingCall::Keys { version, slot_count, slots: slots.clone(), prefix, after, limit };
-                match self.ask(id, call, ANSWER).await {
-                    Some(RingAnswer::Keys { keys, more, moved }) => (owner, slots, Some((keys, more, moved))),
-                    _ => (owner, slots, None),
-                }
-            }));
-            for (owner, slots, answer) in answered.await {
-                match answer {
-                    Some((keys, more, moved)) => {
-                        slots.iter().filter(|slot| !moved.contains(slot)).for_each(|slot| _ = open.remove(slot));
-                        answers.push((keys, more));
-                        if !moved.is_empty() {
-                            silent.insert(owner);
-                        }
-                    }
-                    None => _ = silent.insert(owner),
-                }
+/// The next keys with a value that begin with `prefix`. An owner may lack writes of the last seconds.
+pub(super) async fn list(shared: &RingShared, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Keys {
+    let layout = shared.layout();
+    let mut open: BTreeSet<usize> = (0..layout.slots.len()).collect();
+    let mut silent: BTreeSet<NodeNumber> = BTreeSet::new();
+    let mut answers = Vec::new();
+    while !open.is_empty() {
+        let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
+        for at in &open {
+            let owners = layout.slots.get(*at).map(|slot| slot.readers()).unwrap_or_default();
+            let is_dead = |owner: &&NodeNumber| shared.live_id(&layout, **owner).is_none();
+            if let Some(owner) = owners.iter().filter(|owner| !silent.contains(owner)).min_by_key(is_dead) {
+                asked.entry(*owner).or_default().push(*at);
             }
         }
-        Keys { missing: open.into_iter().collect(), ..merge(answers, limit) }
+        if asked.is_empty() {
+            break;
+        }
+        let answered = join_all(asked.iter().map(async |(owner, slots)| {
+            let query = KeysQuery {
+                version: layout.version,
+                slot_count: layout.slots.len(),
+                slots: slots.clone(),
+                prefix: prefix.clone(),
+                after: after.clone(),
+                limit,
+            };
+            ask(shared, layout.id(*owner)?, query).await
+        }))
+        .await;
+        for ((owner, slots), answer) in asked.into_iter().zip(answered) {
+            let Some(RingAnswer::Keys { keys, more, moved }) = answer else {
+                silent.insert(owner);
+                continue;
+            };
+            for slot in slots.iter().filter(|slot| !moved.contains(slot)) {
+                open.remove(slot);
+            }
+            answers.push((keys, more));
+            if !moved.is_empty() {
+                silent.insert(owner);
+            }
+        }
     }
+    Keys { missing: open.into_iter().collect(), ..merge(answers, limit) }
+}
 
-    /// Answers [`RingCall::Keys`].
-    pub(super) async fn keys(
-        &self,
-        version: u64,
-        slot_count: usize,
-        slots: &[usize],
-        (prefix, after, limit): (Bytes, Option<Bytes>, usize),
-    ) -> Result<RingAnswer, StateError> {
-        self.catch_up(version).await?;
-        let slots = slots.iter().copied().collect::<BTreeSet<_>>();
-        let wanted = slots.clone();
-        let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
-        let (keys, more) = self.store().await?.keys(&prefix, after.as_deref(), limit, owns).await?;
-        // The node may have removed records meanwhile. After a split, the numbers name other slots.
-        let now = self.layout();
-        let me = now.number(self.me).filter(|_| now.slots.len() == slot_count);
-        let is_reader = |at: &usize| now.slots.get(*at).zip(me).is_some_and(|(slot, me)| slot.readers().contains(&me));
-        let moved = slots.iter().copied().filter(|at| !is_reader(at)).collect();
-        Ok(RingAnswer::Keys { keys, more, moved })
+/// Asks any node, including this node. `None`: it did not answer.
+async fn ask(shared: &RingShared, id: Uuid, query: KeysQuery) -> Option<RingAnswer> {
+    if id == shared.me {
+        return keys(shared, query).await.ok();
     }
+    shared.calls.call(id, RingCall::Keys(query), CALL_TIMEOUT).await.ok()
+}
+
+/// Answers [`RingCall::Keys`].
+pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAnswer, StateError> {
+    let KeysQuery { version, slot_count, slots, prefix, after, limit } = query;
+    shared.layouts.catch_up(version).await?;
+    let slots = slots.iter().copied().collect::<BTreeSet<_>>();
+    let wanted = slots.clone();
+    let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
+    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, owns).await?;
+    // The node may have removed records meanwhile. After a split, the numbers name other slots.
+    let now = shared.layout();
+    let me = now.number(shared.me).filter(|_| now.slots.len() == slot_count);
+    let is_reader = |at: &usize| now.slots.get(*at).zip(me).is_some_and(|(slot, me)| slot.readers().contains(&me));
+    let moved = slots.iter().copied().filter(|at| !is_reader(at)).collect();
+    Ok(RingAnswer::Keys { keys, more, moved })
 }
 
 /// Merges the pages of several owners.

@@ -1,30 +1,35 @@
 //! The ring keyspace (`/d`): each key has a few owners, and a majority of them reads and writes it without a leader.
 //!
 //! ```text
-//! request ──> any node ──> an owner, the coordinator ──> the other owners          request, coordinator, replica
-//!
-//! layout: which nodes own a key     committed by the log keyspace                   lead: proposes changes
-//!                                   followed by every node                          layouts; fill: moves the records
-//! records that an owner has missed                                                  hints, repair
-//! the rate of moves and repairs                                                     throttle
-//! keys of all nodes, in order                                                       list
-//! counters for `/metrics`                                                           figures
+//! request ──> any node ──> an owner, which coordinates it ──> the other owners
 //! ```
+//!
+//! [`Ring`] starts four parts, and passes each call of a client or a peer to the part that answers it:
+//!
+//! | part | task | its own state |
+//! |---|---|---|
+//! | `coordinator` | reads and writes keys for clients | the requests that are `running` |
+//! | `repairer` | sends other owners the records that they have missed | `hints`, the last complete comparison |
+//! | `mover` | copies and hands off slots when the layout changes | the progress of the moves |
+//! | `planner` | proposes layouts, which the log keyspace commits | the members that are silent |
+//!
+//! All parts use `shared`: the other nodes, the `layouts`, this node's `replica` of the records, and the `throttle`.
 //!
 //! The rules are in the package `muster-ring-core`. This folder connects them to the network, the disk and the clock.
 
 mod actors;
 mod coordinator;
 mod figures;
-mod fill;
 mod hints;
 mod layouts;
-mod lead;
 mod list;
-mod repair;
+mod mover;
+mod planner;
+mod repairer;
 mod replica;
-mod request;
+mod running;
 mod service;
+mod shared;
 #[cfg(simulated)]
 mod simulated;
 mod throttle;
@@ -46,7 +51,7 @@ pub(crate) use wire::{Change, Found, RING_STREAM, RingError, RingRequest};
 pub(crate) const COPIES: usize = 3;
 
 /// How long another node may take to answer one request. The other owners are asked at the same time.
-const ANSWER: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This machine's clock, as a timestamp.
 fn clock() -> u64 {

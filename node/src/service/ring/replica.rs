@@ -1,76 +1,183 @@
-//! An owner's answers to other nodes.
+//! This node's copies of the records: it opens their store, and reads and writes single keys for a coordinator.
 //!
-//! A node answers only requests that name its own epoch of the slot. While a request is checked and takes effect in memory,
-//! the node's layout cannot change. So a node that copies the slot in a later epoch finds all writes of the earlier ones.
+//! A node answers only requests that name its own epoch of the slot. While a request is checked and takes effect in
+//! memory, the node's layout cannot change. So a node that copies the slot in a later epoch finds all earlier writes.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
-use muster_ring_core::layout::NO_DATA;
-use muster_ring_core::plan::Report;
-use muster_ring_core::{Attempt, Recall, Record};
-use tokio::time::timeout;
+use muster_ring_core::{Attempt, Layout, Member, NodeNumber, Recall, Record};
+use parking_lot::RwLock;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, SetOnce};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
-use super::fill::slot_digest;
-use super::service::Ring;
-use super::throttle::cost;
-use super::wire::{RingAnswer, RingCall};
-use super::{ANSWER, clock};
-use crate::storage::in_place;
-use crate::storage::ring::{Offer, RingKey, RingStore};
+use super::actors::Actors;
+use super::layouts::Layouts;
+use super::wire::RingAnswer;
+use crate::storage::Storage;
+use crate::storage::ring::{Failure, Offer, RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
-/// 32 KiB: requests wait while a page is merged.
-const PAGE: usize = 32 << 10;
+/// How often the node checks whether the previous store is still in use.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Ring {
-    /// Answers a request of another node, or of this one.
-    pub(super) async fn answer(&self, call: RingCall) -> RingAnswer {
-        let answer = match call {
-            RingCall::Ping => Ok(RingAnswer::Pong),
-            RingCall::Read { epoch, key, attempt, votes, digest } => {
-                self.read_copy(epoch, &key, attempt, votes, digest).await
-            }
-            RingCall::Figures => Ok(self.own_figures()),
-            RingCall::Store { horizon, epoch, key, record, offered } => {
-                self.store_copy(horizon, epoch, &key, &record, offered).await
-            }
-            RingCall::Page { epoch, slot, after, digest } => self.page(epoch, slot, after, digest).await,
-            RingCall::Compare { version, node, digest } => self.compare(version, node, digest).await,
-            RingCall::Versions { range, digest } => self.versions(range, digest).await,
-            RingCall::Keys { version, slot_count, slots, prefix, after, limit } => {
-                self.keys(version, slot_count, &slots, (prefix, after, limit)).await
-            }
-            RingCall::Report { settled } => self.report(settled).await.map(RingAnswer::Report),
-            RingCall::Forward(request, this_try) => {
-                Ok(RingAnswer::Done(Box::pin(self.coordinate(request, this_try)).await))
-            }
-        };
-        answer.unwrap_or_else(|error| RingAnswer::Failed(error.0))
-    }
+/// The records on this node.
+pub(super) struct Replica {
+    me: Uuid,
+    layouts: Arc<Layouts>,
+    pub(super) actors: Actors,
+    /// Runs the task that opens the store.
+    runtime: Handle,
+    storage: Arc<Storage>,
+    /// Opened when it is first used.
+    store: RwLock<Option<Arc<RingStore>>>,
+    /// Locked while the store is opened. It has the time since which no earlier store can have voted for a write.
+    opening: Arc<Mutex<Instant>>,
+    /// Set when the files of the records cannot be opened, or a write to them has failed.
+    failure: Arc<SetOnce<Failure>>,
+}
 
-    /// Waits until this node knows the layout of a request.
-    pub(super) async fn catch_up(&self, epoch: u64) -> Result<(), StateError> {
-        if self.layout.borrow().version >= epoch {
-            return Ok(());
+impl Replica {
+    pub(super) fn new(me: Uuid, layouts: Arc<Layouts>, storage: Arc<Storage>) -> Self {
+        Self {
+            me,
+            layouts,
+            actors: Actors::new(),
+            runtime: Handle::current(),
+            storage,
+            store: RwLock::default(),
+            opening: Arc::new(Mutex::new(Instant::now())),
+            failure: Arc::default(),
         }
-        let mut layout = self.layout.clone();
-        let known = timeout(ANSWER / 2, layout.wait_for(|layout| layout.version >= epoch)).await;
-        let behind = |_| StateError("it does not know the present layout of the ring".to_owned());
-        known.map(drop).map_err(behind)
     }
 
-    async fn read_copy(
-        &self,
+    /// Waits until this node can no longer store records.
+    pub(super) async fn failed(&self) -> &Failure {
+        self.failure.wait().await
+    }
+
+    /// The records on this node's disk. This node must be a member of the ring.
+    pub(super) async fn store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
+        match self.opened() {
+            Some(store) => Ok(store),
+            // The box keeps the future of each request small.
+            None => Box::pin(self.open()).await,
+        }
+    }
+
+    /// The store, if it is open. A task that holds the store must use this, because [`Self::store`] could deadlock.
+    pub(super) fn opened(&self) -> Option<Arc<RingStore>> {
+        let me = self.layouts.borrow().number(self.me)?;
+        self.store.read().clone().filter(|store| store.number == me)
+    }
+
+    /// Opens the store in a task. Otherwise a request that times out would close the files again, and the next one would
+    /// start over.
+    async fn open(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
+        let mut closed_since = self.opening.clone().lock_owned().await;
+        if let Some(store) = self.opened() {
+            return Ok(store);
+        }
+        let replica = self.clone();
+        let opening = self.runtime.spawn(async move { replica.replace_store(&mut closed_since).await });
+        opening.await.map_err(|error| StateError(error.to_string()))?
+    }
+
+    async fn replace_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
+        // With an older layout, a later member would seem to be forgotten.
+        let layout = self.layouts.current();
+        let me =
+            layout.number(self.me).ok_or_else(|| StateError("the node is not a member of the ring yet".to_owned()))?;
+        let mut previous = self.store.write().take();
+        while let Some(store) = previous.take() {
+            match Arc::try_unwrap(store) {
+                Ok(store) => {
+                    store.close().await;
+                    *closed_since = Instant::now();
+                }
+                Err(used) => {
+                    previous = Some(used);
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        }
+        let store = match self.member(&layout, me) {
+            Ok(member) => self.storage.open_ring(member, *closed_since, self.failure.clone()).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = &store
+            && !self.storage.log().measure_disk().is_full()
+        {
+            let _: Result<_, _> = self.failure.set(Failure { error: error.clone(), is_full: false });
+        }
+        let store = Arc::new(store?);
+        self.actors.advance_clock(store.member().promised);
+        *self.store.write() = Some(store.clone());
+        Ok(store)
+    }
+
+    /// The notes that this node keeps beside its records. Records of a forgotten member are set aside, because others may
+    /// have deleted them and removed the tombstones.
+    fn member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
+        let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
+        let Some(before) = self.storage.ring_member()? else { return Ok(new) };
+        let member = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
+        match member.is_some_and(Member::may_have_data) {
+            true if before.number == me => Ok(before),
+            true => Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new }),
+            false => {
+                let aside = self.storage.set_ring_aside()?;
+                log::warn!(
+                    "the cluster has forgotten this node's data of the ring, so the node moved it to {}",
+                    aside.display()
+                );
+                Ok(new)
+            }
+        }
+    }
+
+    /// The number that this node had when it last opened its records.
+    pub(super) fn last_number(&self) -> Option<NodeNumber> {
+        self.storage.ring_member().ok().flatten().map(|member| member.number)
+    }
+
+    /// Whether this node may have records.
+    pub(super) fn has_store(&self) -> bool {
+        self.store.read().is_some() || self.storage.ring_member().is_ok_and(|member| member.is_some())
+    }
+
+    /// The number of records on this node; `None`: it has not counted them since its start.
+    pub(super) fn records(&self) -> Option<u64> {
+        if self.has_store() { self.store.read().as_ref()?.records() } else { Some(0) }
+    }
+
+    /// Makes sure that no crash brings back the records that this node has handed off.
+    pub(super) async fn keep_removals(&self) -> Result<(), StateError> {
+        let store = self.store.read().clone();
+        match store {
+            Some(store) => store.keep_removals().await,
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.storage.disk().borrow().is_full()
+    }
+
+    /// Answers a read of another owner. If the copy has the same `digest` as the caller's, the answer leaves it out.
+    pub(super) async fn read_copy(
+        self: &Arc<Self>,
         epoch: u64,
         key: &[u8],
         attempt: Option<Attempt>,
         votes: bool,
         digest: Option<u64>,
     ) -> Result<RingAnswer, StateError> {
-        self.catch_up(epoch).await?;
+        self.layouts.catch_up(epoch).await?;
         let store = self.store().await?;
-        let key = self.ring_key(key);
+        let key = self.layouts.ring_key(key);
         store.load(&key).await?;
         Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
             RingAnswer::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
@@ -89,7 +196,7 @@ impl Ring {
         attempt: Option<Attempt>,
         votes: bool,
     ) -> RingAnswer {
-        let layout = self.layout.borrow();
+        let layout = self.layouts.borrow();
         if !layout.is_in_epoch(key.hash(), epoch) {
             return RingAnswer::Later;
         }
@@ -101,23 +208,23 @@ impl Ring {
     }
 
     /// Stores a copy. The node refuses an offer that lacks one of its versions, and answers with its own copy.
-    async fn store_copy(
-        &self,
+    pub(super) async fn store_copy(
+        self: &Arc<Self>,
         horizon: u64,
         epoch: u64,
         key: &[u8],
         record: &Record,
         offered: Option<Attempt>,
     ) -> Result<RingAnswer, StateError> {
-        self.catch_up(epoch).await?;
+        self.layouts.catch_up(epoch).await?;
         if self.is_full() && !record.is_deleted() {
             return Err(StateError("its disk is full".to_owned()));
         }
         let store = self.store().await?;
-        let key = self.ring_key(key);
+        let key = self.layouts.ring_key(key);
         store.load(&key).await?;
         let offer = {
-            let layout = self.layout.borrow();
+            let layout = self.layouts.borrow();
             if !layout.is_in_epoch(key.hash(), epoch) {
                 return Ok(RingAnswer::Later);
             }
@@ -136,56 +243,5 @@ impl Ring {
             Offer::Taken(merging) => merging.await.map_or(RingAnswer::MaybeStored, |()| RingAnswer::Stored),
             Offer::Refused(own, recall) => RingAnswer::Copy(own, recall),
         })
-    }
-
-    async fn page(&self, epoch: u64, slot: usize, after: Option<Bytes>, digest: u64) -> Result<RingAnswer, StateError> {
-        self.catch_up(epoch).await?;
-        let store = self.store().await?;
-        let layout = self.layout();
-        if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
-            return Ok(RingAnswer::Later);
-        }
-        if slot_digest(&store, &layout, slot)? == digest {
-            return Ok(RingAnswer::Page { records: Vec::new(), more: false });
-        }
-        if after.is_none() {
-            // Writes of the epochs before.
-            timeout(ANSWER, store.settle()).await.map_err(|_| StateError("its disk does not answer".to_owned()))??;
-        }
-        let after = after.map(|key| self.ring_key(&key));
-        let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE).await?;
-        let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
-        self.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
-        Ok(RingAnswer::Page { records, more })
-    }
-
-    /// Tells the leader how far this node has come.
-    async fn report(&self, settled: bool) -> Result<Report, StateError> {
-        let layout = self.layout();
-        let version = layout.version;
-        let filled = self.filled.lock().clone();
-        let mut report = Report { version, filled, now: clock(), ..Report::default() };
-        let Some(me) = layout.number(self.me) else { return Ok(report) };
-        let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
-        let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
-        if !self.has_store() {
-            report.settled = if is_in || owns { 0 } else { NO_DATA };
-            return Ok(report);
-        }
-        let store = self.store().await?;
-        report.oldest_tombstone = store.oldest_tombstone().await?;
-        if !is_in && !owns && store.is_empty()? {
-            report.settled = NO_DATA;
-            return Ok(report);
-        }
-        let compared = self.settled.load(Ordering::Relaxed);
-        if settled && compared > store.member().promised {
-            // After a restart, the clock may be behind.
-            in_place(|| store.note(|member| member.promised = compared))?;
-        }
-        if settled && compared > 0 {
-            (report.settled, report.succeeds) = (compared, store.member().succeeds);
-        }
-        Ok(report)
     }
 }

@@ -67,11 +67,12 @@ impl SimulatedRing {
         consistency: Consistency,
         timeout: Duration,
     ) -> Result<Record, (String, bool)> {
-        let change = write.map(|(seen, value)| {
-            let id = world::random();
-            let sent_before = None;
-            let content_type = None;
-            Change { id, sent_before, seen, value, content_type }
+        let change = write.map(|(seen, value)| Change {
+            id: world::random(),
+            sent_before: None,
+            seen,
+            value,
+            content_type: None,
         });
         let key = Bytes::copy_from_slice(key.as_bytes());
         let found = self.0.request(RingRequest { key, change, consistency, timeout }).await;
@@ -87,10 +88,10 @@ impl SimulatedRing {
     /// # Errors
     /// When the disk fails.
     pub async fn records(&self) -> Result<Vec<(String, Record)>, String> {
-        if !self.0.has_store() {
+        if !self.0.shared.replica.has_store() {
             return Ok(Vec::new());
         }
-        let store = self.0.store().await.map_err(|error| error.0)?;
+        let store = self.0.shared.replica.store().await.map_err(|error| error.0)?;
         store.settle().await.map_err(|error| error.0)?;
         let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.0)?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
@@ -102,8 +103,8 @@ impl SimulatedRing {
     /// # Errors
     /// When the disk fails.
     pub async fn lose(&self, key: &str) -> Result<(), String> {
-        let store = self.0.store().await.map_err(|error| error.0)?;
-        let key = self.0.ring_key(key.as_bytes());
+        let store = self.0.shared.replica.store().await.map_err(|error| error.0)?;
+        let key = self.0.shared.layouts.ring_key(key.as_bytes());
         let layout = self.layout();
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
         let lose =
@@ -113,7 +114,7 @@ impl SimulatedRing {
 
     /// Follows the layout that this node uses.
     pub fn layouts(&self) -> watch::Receiver<Arc<Layout>> {
-        self.0.layout.clone()
+        self.0.shared.layouts.subscribe()
     }
 
     /// The layout as this node knows it.

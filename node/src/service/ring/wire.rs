@@ -8,7 +8,6 @@ use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Attempt, NodeNumber, Recall, Record, VersionVector};
 use serde::{Deserialize, Serialize};
 
-use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// The kind of the connections.
@@ -30,7 +29,6 @@ pub(crate) enum RingCall {
         attempt: Option<Attempt>,
         votes: bool,
         /// The digest of the caller's copy. An owner whose copy has the same digest answers [`RingAnswer::Same`].
-        #[serde(deserialize_with = "if_present")]
         digest: Option<u64>,
     },
     /// Asks an owner to merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
@@ -44,14 +42,28 @@ pub(crate) enum RingCall {
     Compare { version: u64, node: NodeNumber, digest: u64 },
     /// Asks for the keys in a range, and for the digests of their records, unless they have this digest together.
     Versions { range: usize, digest: u64 },
-    /// Asks an owner of these slots, of `slot_count` altogether, for the next keys with a value.
-    Keys { version: u64, slot_count: usize, slots: Vec<usize>, prefix: Bytes, after: Option<Bytes>, limit: usize },
+    /// Asks an owner for the next keys with a value.
+    Keys(KeysQuery),
     /// Asks how far a node has come with its moves. `settled`: also with its comparisons.
     Report { settled: bool },
     /// A client's request, for an owner to carry out.
     Forward(RingRequest, Try),
-    /// Asks for the figures of the node's repair, which `muster ring` shows.
-    Figures,
+    /// Asks for the status of the node's repair, which `muster ring` shows.
+    RepairStatus,
+}
+
+/// The part of a listing that one owner answers.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct KeysQuery {
+    /// The version of the caller's layout.
+    pub(super) version: u64,
+    /// The number of slots in that layout.
+    pub(super) slot_count: usize,
+    /// The slots whose keys the caller wants.
+    pub(super) slots: Vec<usize>,
+    pub(super) prefix: Bytes,
+    pub(super) after: Option<Bytes>,
+    pub(super) limit: usize,
 }
 
 /// A client's request.
@@ -119,7 +131,7 @@ pub(crate) enum RingAnswer {
     },
     Report(Report),
     Done(Result<Found, RingError>),
-    Figures {
+    RepairStatus {
         keys: Option<u64>,
         repaired: u64,
         hints: u64,
@@ -182,7 +194,7 @@ impl Request for RingCall {
             // Merging a record twice changes nothing.
             Self::Store { offered, .. } => offered.is_none(),
             Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(..) => false,
-            Self::Ping | Self::Read { .. } | Self::Keys { .. } | Self::Report { .. } | Self::Figures => true,
+            Self::Ping | Self::Read { .. } | Self::Keys(_) | Self::Report { .. } | Self::RepairStatus => true,
         }
     }
 
@@ -192,20 +204,5 @@ impl Request for RingCall {
             Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }, _) => value.len(),
             _ => 0,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_work_with_nodes_of_3_3_1() {
-        let old = [1, 7, 1, b'k', 0, 0];
-        assert!(matches!(postcard::from_bytes(&old), Ok(RingCall::Read { epoch: 7, digest: None, .. })));
-        let read = RingCall::Read { epoch: 7, key: "k".into(), attempt: None, votes: false, digest: Some(9) };
-        let sent = postcard::to_stdvec(&read).unwrap();
-        assert!(sent.starts_with(&old), "an older node ignores the rest");
-        assert!(matches!(postcard::from_bytes(&sent), Ok(RingCall::Read { digest: Some(9), .. })));
     }
 }

@@ -1,0 +1,64 @@
+//! The resources that all parts of the ring use.
+
+use std::sync::Arc;
+
+use muster_cluster::swim::MemberState;
+use muster_ring_core::{Layout, Member, NodeNumber};
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::CALL_TIMEOUT;
+use super::layouts::Layouts;
+use super::replica::Replica;
+use super::throttle::{Throttle, cost};
+use super::wire::{RingAnswer, RingCall, RingCalls};
+use crate::members::roster::Roster;
+use crate::raft::ClusterView;
+use crate::storage::ring::RingKey;
+
+/// The other nodes, the layout and this node's records. It knows none of the parts that use it.
+pub(super) struct RingShared {
+    pub(super) me: Uuid,
+    pub(super) view: Arc<ClusterView>,
+    pub(super) members: watch::Receiver<Arc<Roster>>,
+    pub(super) calls: RingCalls,
+    pub(super) layouts: Arc<Layouts>,
+    pub(super) replica: Arc<Replica>,
+    pub(super) throttle: Throttle,
+}
+
+impl RingShared {
+    /// The layout as this node knows it.
+    pub(super) fn layout(&self) -> Arc<Layout> {
+        self.layouts.current()
+    }
+
+    /// Whether gossip sees a node alive. This only decides which node is asked first, or at all for now.
+    pub(super) fn is_alive(&self, id: Uuid) -> bool {
+        id == self.me || self.members.borrow().members.get(&id).is_some_and(|entry| entry.state == MemberState::Alive)
+    }
+
+    /// The id of a member, if gossip sees it alive.
+    pub(super) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
+        layout.id(node).filter(|id| self.is_alive(*id))
+    }
+
+    /// Sends this node's record of a key to an owner, at the rate of background work. Returns whether the owner has it now.
+    pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
+        let Some(store) = self.replica.opened() else { return false };
+        if store.load(key).await.is_err() {
+            return false;
+        }
+        let layout = self.layout();
+        // Others may have deleted what a forgotten member still has.
+        if !layout.members.get(&store.number).is_some_and(Member::may_have_data) {
+            return false;
+        }
+        let Some(member) = layout.members.get(&owner) else { return false };
+        let Ok(record) = store.latest(key) else { return false };
+        self.throttle.spend(cost(key.key(), &record)).await;
+        let Some(epoch) = self.layouts.epoch_of(key.key(), owner) else { return false };
+        let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.name(), record, offered: None };
+        matches!(self.calls.call(member.id, call, CALL_TIMEOUT).await, Ok(RingAnswer::Stored))
+    }
+}
