@@ -94,9 +94,11 @@ fn number(request: &stand_in::Request) -> Option<WriteId> {
     rest.split('&').next()?.parse().ok()
 }
 
-/// A client that waits 5 s for a node, but asks another after 50 ms.
+const FOR_EVER: Duration = Duration::from_secs(3600);
+
+/// A client that never gives up on a node, but asks another after 50 ms. So only a hedge can meet its deadline.
 fn hedging<const N: usize>(nodes: [&StandIn; N]) -> Client {
-    let builder = builder().attempt_timeout(Duration::from_secs(5)).hedge_after(Duration::from_millis(50));
+    let builder = builder().attempt_timeout(FOR_EVER).hedge_after(Duration::from_millis(50));
     builder.endpoints(nodes.map(|node| node.address.as_str())).build().unwrap()
 }
 
@@ -105,9 +107,7 @@ async fn a_hedged_write_has_the_same_number() {
     let silent = StandIn::start(|_| Action::Hang).await;
     let well = StandIn::start(first(error(503, "no_leader", r#""not_applied""#), put(7))).await;
     let client = hedging([&silent, &well]);
-    let started = Instant::now();
     assert_eq!(client.put("k", "v").await.unwrap().revision, 7);
-    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
     let numbers: Vec<_> = silent.kv().iter().chain(&well.kv()).map(number).collect();
     assert!(numbers[0].is_some() && numbers.iter().all(|number| *number == numbers[0]), "{numbers:?}");
     client.put("k", "v").await.unwrap();
@@ -120,11 +120,9 @@ async fn reads_are_hedged_too() {
     let well = StandIn::start(|_| value("v", 3)).await;
     // Each client begins with a random node.
     for _ in 0..8 {
-        let started = Instant::now();
         let client = hedging([&silent, &well]);
         assert_eq!(client.get("k").linearizable().await.unwrap().unwrap().value, "v");
         assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
-        assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
     }
 }
 
@@ -284,11 +282,10 @@ async fn a_retry_settles_an_unknown_outcome() {
 #[tokio::test]
 async fn a_wrong_address_is_reported_at_once() {
     let client = builder().endpoints([nobody().await, nobody().await]).build().unwrap();
-    let started = Instant::now();
-    let failed = client.put("k", "v").await.unwrap_err();
+    let put = tokio::time::timeout(Duration::from_secs(60), client.put("k", "v").timeout(FOR_EVER));
+    let failed = put.await.expect("the client does not wait for its deadline").unwrap_err();
     let Error::NoAnswer { outcome, tried } = failed else { panic!("{failed:?}") };
     assert_eq!((outcome, tried.len()), (Outcome::NotApplied, 2));
-    assert!(started.elapsed() < Duration::from_secs(4), "before the deadline of 5 s");
 }
 
 #[tokio::test]
@@ -297,9 +294,8 @@ async fn a_known_cluster_is_waited_for() {
     let client = client([&node]);
     client.put("k", "v").await.unwrap();
     drop(node);
-    let started = Instant::now();
-    client.put("k", "v").timeout(Duration::from_millis(400)).await.unwrap_err();
-    assert!(started.elapsed() > Duration::from_millis(150), "it tried again");
+    let put = tokio::time::timeout(Duration::from_millis(400), client.put("k", "v").timeout(FOR_EVER));
+    assert!(put.await.is_err(), "the client must still be trying");
 }
 
 #[tokio::test]

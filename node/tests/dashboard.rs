@@ -1,9 +1,9 @@
 //! The dashboard in a real browser: what a person reads, not what was sent.
 //!
-//! Needs Chromium (`chromium` on `PATH`, or `MUSTER_CHROMIUM`); says so and passes where there is none. With
+//! Needs Chromium (`chromium` on `PATH`, or `MUSTER_CHROMIUM`). With
 //! `MUSTER_SCREENSHOTS=DIR` each page is also drawn there, wide and narrow, light and dark.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "the panic of a test is its verdict")]
+#![allow(clippy::unwrap_used, reason = "the panic of a test is its verdict")]
 
 mod support;
 
@@ -25,7 +25,7 @@ const A: &str = "0aaaaaaa-0000-4000-8000-000000000001";
 const B: &str = "0bbbbbbb-0000-4000-8000-000000000002";
 const C: &str = "0ccccccc-0000-4000-8000-000000000003";
 
-fn chromium() -> Option<Command> {
+fn chromium() -> Command {
     let named = std::env::var("MUSTER_CHROMIUM").ok();
     let names = named.iter().map(String::as_str).chain(["chromium", "chromium-browser", "google-chrome"]);
     for name in names {
@@ -42,25 +42,24 @@ fn chromium() -> Option<Command> {
             ]);
             command.args(["--no-first-run", "--disable-background-networking", "--disable-component-update"]);
             command.stderr(Stdio::null());
-            return Some(command);
+            return command;
         }
     }
-    eprintln!("skipped: there is no chromium here; install it or set MUSTER_CHROMIUM");
-    None
+    panic!("this test needs Chromium; install it or set MUSTER_CHROMIUM");
 }
 
 /// The page as the browser has it after two seconds of its own time. `evil.example` is this machine.
-fn dump(url: &str) -> Option<String> {
+fn dump(url: &str) -> String {
     let profile = tempfile::tempdir().unwrap();
-    let mut dump = chromium()?;
+    let mut dump = chromium();
     dump.arg(format!("--user-data-dir={}", profile.path().display())).arg("--virtual-time-budget=2000");
-    Some(run(dump.arg("--host-resolver-rules=MAP evil.example 127.0.0.1").arg("--dump-dom").arg(url)))
+    run(dump.arg("--host-resolver-rules=MAP evil.example 127.0.0.1").arg("--dump-dom").arg(url))
 }
 
 /// The dashboard at an address, as [`dump`] has it.
-fn rendered(name: &str, address: SocketAddr) -> Option<String> {
+fn rendered(name: &str, address: SocketAddr) -> String {
     let url = format!("http://{address}/");
-    let dom = dump(&url)?;
+    let dom = dump(&url);
     if let Ok(dir) = std::env::var("MUSTER_SCREENSHOTS") {
         for (kind, more) in [
             ("wide", &["--window-size=1200,1000"][..]),
@@ -68,13 +67,13 @@ fn rendered(name: &str, address: SocketAddr) -> Option<String> {
             ("dark", &["--window-size=1200,1000", "--blink-settings=preferredColorScheme=0"]),
         ] {
             let profile = tempfile::tempdir().unwrap();
-            let mut draw = chromium()?;
+            let mut draw = chromium();
             draw.arg(format!("--user-data-dir={}", profile.path().display())).arg("--virtual-time-budget=2000");
             let file = Path::new(&dir).join(format!("{name}-{kind}.png"));
             run(draw.args(more).arg(format!("--screenshot={}", file.display())).arg(&url));
         }
     }
-    Some(dom)
+    dom
 }
 
 /// What a program printed; one that hangs is ended, not waited for.
@@ -196,10 +195,11 @@ fn status(leader: Option<&str>, reason: Option<&str>, voters: Vec<Value>, learne
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_real_node_is_shown_with_its_leadership() {
     let node = Node::start(&["--name", "first"]);
     node.put("/kv/k", "v");
-    let Some(dom) = rendered("alone", node.address) else { return };
+    let dom = rendered("alone", node.address);
     assert_eq!(text(&dom, "leader"), "first");
     assert!(text(&dom, "since").starts_with("leads since"), "{}", text(&dom, "since"));
     assert_eq!(text(&dom, "revision"), "2");
@@ -237,26 +237,26 @@ fn hostile_page(node: SocketAddr) -> (u16, Receiver<String>) {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn pages_of_other_sites_can_neither_write_nor_read() {
     let node = Node::start(&[]);
     node.send("PUT", "/kv/victim", &[("Content-Type", "text/plain")], b"secret");
     let (port, tells) = hostile_page(node.address);
     for site in ["evil.example", "127.0.0.1"] {
-        if dump(&format!("http://{site}:{port}/")).is_none() {
-            return;
-        }
+        dump(&format!("http://{site}:{port}/"));
         // The node has answered the page by then.
         while !tells.recv_timeout(Duration::from_secs(20)).unwrap().starts_with("POST /done ") {}
         assert_eq!(node.get("/kv/victim").text(), "secret", "{site}");
     }
     // A name that resolves to this machine makes both one site (DNS rebinding).
-    let read = |host: &str| dump(&format!("http://{host}:{}/kv/victim", node.address.port())).unwrap();
+    let read = |host: &str| dump(&format!("http://{host}:{}/kv/victim", node.address.port()));
     assert!(read("localhost").contains("secret"));
     let rebound = read("evil.example");
     assert!(rebound.contains("does not know the host name") && !rebound.contains("secret"), "{rebound}");
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_user_sees_the_cluster_and_only_the_permitted_keys() {
     let node = Node::start(&[]);
     node.put("/kv/hidden", "");
@@ -271,13 +271,14 @@ fn a_user_sees_the_cluster_and_only_the_permitted_keys() {
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     for (login, keys) in [("root:r", "hidden"), ("ann:a", "you may read only: config/")] {
-        let Some(dom) = dump(&format!("http://{login}@{}/", node.address)) else { return };
+        let dom = dump(&format!("http://{login}@{}/", node.address));
         assert!(text(&dom, "tree").starts_with(keys), "{}", text(&dom, "tree"));
         assert_eq!(text(&dom, "notice-title"), "");
     }
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn gossip_and_replication_stand_side_by_side_and_names_are_only_text() {
     let hostile = "<img src=x onerror=\"document.title='owned'\"><script>document.title='owned'</script>";
     let members = json!({"cluster_id": null, "local": A, "leader": A, "members": [
@@ -297,7 +298,7 @@ fn gossip_and_replication_stand_side_by_side_and_names_are_only_text() {
         ("/cluster/status", (200, status(Some(A), None, voters, vec![learner]))),
         ("/cluster/leader", (200, json!({"id": A, "name": "n1", "http": "127.0.0.1:8050", "term": 7}))),
     ]));
-    let Some(dom) = rendered("three", address) else { return };
+    let dom = rendered("three", address);
     assert_eq!(text(&dom, "leader"), "n1");
     let since = text(&dom, "since");
     assert!(since.starts_with("leads since ") && since.ends_with(", for 61 min"), "{since}");
@@ -317,6 +318,7 @@ fn gossip_and_replication_stand_side_by_side_and_names_are_only_text() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn when_nobody_leads_it_says_why() {
     let reason = "2 of 3 voters are needed and only n1 answers; n2 and n3 are given up";
     let members = json!({"cluster_id": null, "local": A, "leader": null, "members": [
@@ -331,7 +333,7 @@ fn when_nobody_leads_it_says_why() {
         ("/cluster/status", (200, status(None, Some(reason), voters, vec![]))),
         ("/cluster/leader", (503, error)),
     ]));
-    let Some(dom) = rendered("leaderless", address) else { return };
+    let dom = rendered("leaderless", address);
     assert_eq!(text(&dom, "leader"), "none");
     assert_eq!(text(&dom, "notice-text"), reason);
     assert!(text(&dom, "notice-title").contains("nothing can be written"));
@@ -351,6 +353,7 @@ fn three_that_are_well() -> BTreeMap<&'static str, (u16, Value)> {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn the_ring_shows_its_owners_and_moves() {
     let mut answers = three_that_are_well();
     let node = |id: &str, name: &str, alive: bool, slots: u64, target: u64| json!({"id": id, "name": name, "alive": alive, "slots": slots, "target": target, "filling": 0, "settled_ms": 0});
@@ -362,7 +365,7 @@ fn the_ring_shows_its_owners_and_moves() {
         "unavailable": 0, "failures_tolerated": 0, "horizon_ms": 0, "nodes": nodes,
         "kept_deletes": {"oldest_ms": 259_200_000, "reason": "n2 is away"}});
     answers.insert("/cluster/ring?show=repair", (200, ring));
-    let Some(dom) = rendered("ring", stage(answers)) else { return };
+    let dom = rendered("ring", stage(answers));
     assert_eq!(text(&dom, "ring-slots"), "1,024 slots");
     assert_eq!(text(&dom, "ring-moves"), "77 % in place");
     assert_eq!(text(&dom, "ring-moves-words"), "512 slots are still to move");
@@ -379,8 +382,9 @@ fn the_ring_shows_its_owners_and_moves() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_node_that_falls_silent_is_said_to_and_what_is_shown_is_dated() {
-    let Some(dom) = rendered("unreachable", stage_for(3, three_that_are_well())) else { return };
+    let dom = rendered("unreachable", stage_for(3, three_that_are_well()));
     assert_eq!(text(&dom, "age"), "unreachable");
     assert_eq!(text(&dom, "notice-title"), "This node does not answer.");
     assert!(text(&dom, "notice-text").starts_with("The data shown is from "), "{}", text(&dom, "notice-text"));
@@ -389,11 +393,12 @@ fn a_node_that_falls_silent_is_said_to_and_what_is_shown_is_dated() {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn a_node_that_answers_with_an_error_is_not_called_silent() {
     let error = json!({"error": {"code": "not_ready", "message": "the node is starting", "outcome": null}});
     let mut answers = three_that_are_well();
     answers.insert("/cluster/status", (503, error));
-    let Some(dom) = rendered("error", stage(answers)) else { return };
+    let dom = rendered("error", stage(answers));
     assert_eq!((text(&dom, "age"), text(&dom, "leader")), ("no news".to_owned(), "unknown".to_owned()));
     assert_eq!(text(&dom, "notice-title"), "This node answers with an error.");
     assert!(text(&dom, "notice-text").contains("the node is starting"));
@@ -408,8 +413,8 @@ struct Browser {
 }
 
 impl Browser {
-    fn start() -> Option<Self> {
-        let chromium = chromium()?;
+    fn start() -> Self {
+        let chromium = chromium();
         let profile = tempfile::tempdir().unwrap();
         // The protocol uses the files 3 and 4.
         let mut shell = Command::new("sh");
@@ -425,7 +430,7 @@ impl Browser {
         browser.session = browser.call("Target.attachToTarget", json!({"targetId": page["targetId"], "flatten": true}))
             ["sessionId"]
             .take();
-        Some(browser)
+        browser
     }
 
     fn call(&mut self, method: &str, params: Value) -> Value {
@@ -474,8 +479,9 @@ impl Drop for Browser {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn keys_are_browsed_edited_and_watched_on_phone_and_desktop() {
-    let Some(mut browser) = Browser::start() else { return };
+    let mut browser = Browser::start();
     for (name, width, height) in [("phone", 375, 740), ("desktop", 1280, 900)] {
         let node = Node::start(&[]);
         (0..120).for_each(|at| drop(node.put(&format!("/kv/jobs/{at:03}"), "waiting")));

@@ -44,9 +44,7 @@ pub struct Outcome {
 /// A violation, with a command that repeats the run.
 pub fn trial(seed: u64) -> Result<Outcome, String> {
     run(seed).map_err(|broken| {
-        format!(
-            "{broken}\nrepeat with: MUSTER_SEED={seed} cargo nextest run -p muster-cluster trials_from_the_environment"
-        )
+        format!("{broken}\nrepeat with: MUSTER_SEED={seed} cargo test -p muster-cluster --test swim -- --ignored")
     })
 }
 

@@ -1,9 +1,7 @@
 //! Random faults. After their end, all members agree within a bound.
 //!
 //! ```sh
-//! MUSTER_SEED=1234 cargo nextest run -p muster-cluster trials_from_the_environment                 # one seed
-//! MUSTER_SEEDS=10000 cargo nextest run --release -p muster-cluster trials_from_the_environment     # a long run
-//! MUSTER_SEEDS=3000..4000 cargo nextest run --release -p muster-cluster trials_from_the_environment     # a part of it
+//! MUSTER_SEEDS=3000..4000 cargo test --release -p muster-cluster --test swim -- --ignored
 //! ```
 
 use std::collections::BTreeMap;
@@ -44,24 +42,16 @@ fn views_agree_after_faults_2() {
     check_all(50..100);
 }
 
+/// `MUSTER_SEEDS` is the number of seeds, or their range. `MUSTER_SEED` repeats one seed.
 #[test]
-fn views_agree_after_faults_3() {
-    check_all(100..150);
-}
-
-#[test]
-fn views_agree_after_faults_4() {
-    check_all(150..200);
-}
-
-/// Runs the seeds from the environment; see the module documentation.
-#[test]
-fn trials_from_the_environment() {
+#[ignore = "runs before a release"]
+fn views_agree_with_more_seeds() {
     let number = |text: &str| -> u64 { text.parse().expect("a number") };
     if let Ok(seed) = std::env::var("MUSTER_SEED") {
         passed(number(&seed));
+        return;
     }
-    let Ok(seeds) = std::env::var("MUSTER_SEEDS") else { return };
+    let seeds = std::env::var("MUSTER_SEEDS").unwrap_or_else(|_| "100..500".to_owned());
     let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
     let outcomes = check_all(number(first)..number(end));
     let mut times: Vec<Duration> = outcomes.iter().map(|outcome| outcome.converged_in).collect();

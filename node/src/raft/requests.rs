@@ -218,11 +218,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn without_a_leader_nothing_was_done_whatever_the_time_out() {
         let node = follow(id(2), [id(2), id(3)]).await;
-        for time_out in [Duration::ZERO, Duration::from_millis(100), DEADLINE] {
-            let began = Instant::now();
-            let refused = node.requests.remove(id(3), &Author::Node, began + time_out).await;
+        for time_out in [Duration::ZERO, Duration::from_millis(100), DEADLINE * 100] {
+            let removal = node.requests.remove(id(3), &Author::Node, Instant::now() + time_out);
+            let refused = tokio::time::timeout(DEADLINE, removal).await.expect("the node gives up without a leader");
             assert!(matches!(refused, Err(AdminRefusal::NotLeader(_))), "{time_out:?}: {refused:?}");
-            assert!(began.elapsed() < time_out.min(LEADER_TIMEOUT) + Duration::from_secs(2), "{time_out:?}");
         }
         node.shutdown().await;
     }

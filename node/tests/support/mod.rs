@@ -20,7 +20,11 @@ pub(crate) struct Node {
 
 /// The binary with a data dir and ports of its own.
 pub(crate) fn command(data: &tempfile::TempDir) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_muster-node"));
+    let program = match std::env::var_os("MUSTER_BIN_DIR") {
+        Some(dir) => std::path::PathBuf::from(dir).join("muster-node"),
+        None => env!("CARGO_BIN_EXE_muster-node").into(),
+    };
+    let mut command = Command::new(program);
     command.args(["--http", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--data-dir"]).arg(data.path());
     command.env("RUST_LOG", "info").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     command
@@ -67,8 +71,8 @@ impl Node {
 
     /// Sends a signal by its number and waits for the end.
     pub(crate) fn stop(&mut self, signal: &str) -> ExitStatus {
-        let id = self.process.id().to_string();
-        assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
+        let id = self.process.id();
+        assert!(Command::new("sh").args(["-c", &format!("kill {signal} {id}")]).status().unwrap().success());
         wait(&mut self.process)
     }
 }

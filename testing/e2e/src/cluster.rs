@@ -1,7 +1,7 @@
 //! A registry and nodes in a temporary folder. Each cluster has its own loopback address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
@@ -82,9 +82,7 @@ impl Plan {
     pub fn lay(self) -> Cluster {
         let dir = tempfile::Builder::new().prefix("muster-e2e-").tempdir().expect("a temporary folder");
         let ip = own_loopback();
-        // No other program uses this address, so the port is free. With a fixed port, a test can start the registry
-        // after the nodes.
-        let at = SocketAddr::from((ip, 8080));
+        let at = registry_address(ip);
         let more: Vec<&str> = self.registry_args.iter().map(String::as_str).collect();
         let registry = RegistryServer::new(&dir.path().join("registry"), at, &more);
         let expect = self.expect.unwrap_or(self.nodes).max(1);
@@ -112,12 +110,22 @@ impl Plan {
 
 /// A loopback address that no other test and no other program uses. Client connections come from 127.0.0.1, so none of
 /// them can take the port of a server that is being restarted.
+///
+/// On macOS, 127.0.0.1 is the only loopback address, so all tests share it there.
 pub fn own_loopback() -> Ipv4Addr {
     static NEXT: AtomicU8 = AtomicU8::new(0);
-    let pid = std::process::id().to_le_bytes();
-    // A test process creates at most 31 clusters.
-    let last = 1 + (NEXT.fetch_add(1, Ordering::Relaxed) % 31) + 31 * (pid[0] & 7);
-    Ipv4Addr::new(127, 64 + (pid[0] >> 3) + 32 * (pid[2] & 3), pid[1], last)
+    let [pid_low, pid_high, ..] = std::process::id().to_le_bytes();
+    let number = 1 + NEXT.fetch_add(1, Ordering::Relaxed) % 254;
+    let own = Ipv4Addr::new(127, 128 | pid_high, pid_low, number);
+    if TcpListener::bind((own, 0)).is_ok() { own } else { Ipv4Addr::LOCALHOST }
+}
+
+/// The registry's address is known before it starts, so that a test can start it after the nodes.
+fn registry_address(ip: Ipv4Addr) -> SocketAddr {
+    if ip != Ipv4Addr::LOCALHOST {
+        return SocketAddr::from((ip, 8080));
+    }
+    TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr()).expect("a free port")
 }
 
 impl Cluster {

@@ -37,10 +37,3 @@ pub fn rounds(default: usize) -> usize {
     let told = std::env::var("MUSTER_E2E_ROUNDS").ok().and_then(|text| text.parse().ok());
     told.unwrap_or(default).max(1)
 }
-
-/// The limit that a test asserts for a promised duration. With `MUSTER_E2E_STRICT`, for release binaries on an idle
-/// machine, it is the promise itself. Otherwise it is `slack` times the promise, because debug builds on a shared
-/// machine are slower.
-pub fn bound(promise: Duration, slack: u32) -> Duration {
-    if std::env::var_os("MUSTER_E2E_STRICT").is_some() { promise } else { promise * slack }
-}

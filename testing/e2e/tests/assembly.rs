@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use muster_api::cluster::{Leader, MemberState, Role};
 use muster_api::registry::{Clusters, Nodes};
 use muster_e2e::cluster::SOON;
-use muster_e2e::figures::{bound, figure};
+use muster_e2e::figures::figure;
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Node, Plan, RegistryServer, eventually, until};
 
 /// 3 s from the start of the last process to the first write.
@@ -39,7 +38,9 @@ async fn assembled(order: &str) -> (Cluster, Duration) {
 async fn assembles(order: &str) {
     let (mut cluster, took) = assembled(order).await;
     figure(&format!("assembly, started in the order {order}, usable"), &format!("{} ms", took.as_millis()));
-    assert!(took < bound(USABLE, 4), "usable only after {took:?}");
+    if muster_e2e::binaries::are_release() {
+        assert!(took < USABLE, "usable only after {took:?}");
+    }
     let leader = cluster.settled().await;
     agree(&cluster, leader).await;
 }
@@ -84,11 +85,13 @@ async fn the_registry_last() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn the_registry_in_the_middle() {
     assembles("1r20").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_fourth_node_joins_later_and_receives_all_data() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -220,6 +223,7 @@ async fn clusters_of_different_names_never_mix() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn nodes_return_to_a_wiped_registry_as_the_same_cluster() {
     let mut cluster = Cluster::start(3).await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "yes").ok().await;
@@ -239,6 +243,7 @@ async fn nodes_return_to_a_wiped_registry_as_the_same_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn nodes_find_each_other_after_all_addresses_changed() {
     let mut cluster = Cluster::start(3).await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "yes").ok().await;
@@ -309,8 +314,9 @@ fn ip(args: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_node_that_starts_before_its_network_is_found_later() {
-    let Some(mut net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let mut net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     cluster.nodes[2].kill();
     // Allow binding to addresses that the host does not have yet, as on hosts with a floating address.
@@ -339,8 +345,9 @@ async fn a_node_that_starts_before_its_network_is_found_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_founder_with_two_networks_is_found() {
-    let Some(net) = needs("root and network namespaces", Net::new(2)) else { return };
+    let net = Net::new(2).expect("this test needs root and network namespaces");
     let mut cluster = Plan::new(0).without_registry().lay();
     // The default route uses a network that the other machine cannot reach.
     for line in [
@@ -387,8 +394,9 @@ impl Drop for Names {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_node_follows_the_address_of_its_name() {
-    let Some(mut net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let mut net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     let names = Names::on(&net.namespace(2));
     cluster.nodes[2].kill();
@@ -412,8 +420,9 @@ async fn a_node_follows_the_address_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_founder_on_the_registrys_machine_is_found() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = Plan::new(0).without_registry().lay();
     let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8080));
     cluster.registry = RegistryServer::new(&cluster.folder("registry"), everywhere, &[]);
@@ -440,6 +449,7 @@ async fn a_founder_on_the_registrys_machine_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_new_node_with_a_peer_joins_without_the_registry() {
     let mut cluster = Cluster::start(1).await;
     cluster.registry.process.kill();
@@ -458,6 +468,7 @@ async fn a_new_node_with_a_peer_joins_without_the_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn the_advertised_name_is_listed_for_a_bound_client_port() {
     let mut cluster = Plan::new(1).args(&["--advertise", "localhost"]).lay();
     cluster.registry.start().await;

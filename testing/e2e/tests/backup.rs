@@ -53,6 +53,7 @@ async fn fill(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.endpoint(0);
@@ -130,6 +131,7 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn a_snapshot_of_etcd_is_restored_with_its_users() {
     let etcd = Etcd::single().await;
     let mut cluster = Plan::new(1).without_registry().lay();
@@ -160,6 +162,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
     // With this interval, the writes are only in the log when etcd dies.
     let mut etcd = Etcd::start(program("etcd"), 1, &["--backend-batch-interval=1h"]).await.unwrap();
@@ -195,6 +198,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_import_follows_etcd_and_loses_no_write() {
     let (mut etcd, mut cluster) = tokio::join!(Etcd::single(), Cluster::start(3));
     let from = etcd.endpoint();
@@ -268,6 +272,7 @@ async fn leases_and_order(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_import_keeps_the_leases_and_the_order_of_creation() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), Cluster::start(1));
     let source = connect(etcd.endpoint()).await.unwrap();
@@ -312,6 +317,7 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_import_names_the_key_whose_value_is_too_large() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), Plan::new(1).args(&["--max-value-size", "64KiB"]).start());
     let source = connect(etcd.endpoint()).await.unwrap();

@@ -56,6 +56,7 @@ async fn data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn the_cluster() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -173,6 +174,7 @@ async fn the_cluster() {
 
 /// Gossip forgets dead members, at the latest when all others have restarted. Their votes remain.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
     let mut cluster = Cluster::start(3).await;
     cluster.nodes[2].kill();
@@ -236,6 +238,7 @@ async fn an_unknown_outcome_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn bench() {
     let cluster = Cluster::start(3).await;
     for mix in ["write", "read", "mixed"] {
@@ -269,6 +272,7 @@ async fn start_up(dir: &tempfile::TempDir) -> (Process, Vec<serde_json::Value>) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn up_continues_without_a_node_that_left() {
     let dir = tempfile::tempdir().unwrap();
     let (mut up, processes) = start_up(&dir).await;
@@ -292,6 +296,7 @@ async fn up_continues_without_a_node_that_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn up() {
     let dir = tempfile::tempdir().unwrap();
     let http = Http::default();

@@ -6,7 +6,6 @@ use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use muster_e2e::clock::{Clock, Shift};
-use muster_e2e::skip::needs;
 use muster_e2e::{Process, until};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -20,13 +19,14 @@ const LATE: Duration = Duration::from_secs(5);
 const CHILD: &str = "MUSTER_CLOCKS_CHILD";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
 async fn a_simulated_clock_changes_no_timers() {
     if std::env::var_os(CHILD).is_some() {
         tokio::task::spawn_blocking(by_a_wrong_clock).await.unwrap();
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let Some(clock) = needs("faketime", Clock::new(&folder.path().join("clock"))) else { return };
+    let clock = Clock::new(&folder.path().join("clock")).expect("this test needs faketime");
     let args = ["--exact", "a_simulated_clock_changes_no_timers", "--nocapture"];
     let process = Process::new("child", std::env::current_exe().unwrap(), args.map(str::to_owned));
     let mut process = clock.given_to(process.with_env(CHILD, "1"));

@@ -54,6 +54,7 @@ async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_renewing() {
     const TTL: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::start(3).await;
@@ -129,6 +130,7 @@ async fn commands_run_for_each_change_and_under_a_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_signal_ends_a_command_and_its_children() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
@@ -160,6 +162,7 @@ async fn a_signal_ends_a_command_and_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
     let cluster = Cluster::start(1).await;
     let node = cluster.nodes[0].process.pid();

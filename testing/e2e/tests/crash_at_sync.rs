@@ -12,7 +12,6 @@ use std::time::Duration;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{CrashPoint, Disk};
 use muster_e2e::figures::figure;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Plan, until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -183,17 +182,11 @@ fn stride() -> usize {
     if std::env::var_os("MUSTER_E2E_EVERY").is_some() { 1 } else { STRIDE }
 }
 
-fn skipped() -> bool {
-    needs("root and /dev/fuse", Disk::mount()).is_none()
-}
-
 /// The state just after one sync almost equals the state just before the next: only unsynced writes differ, and they
 /// are lost. So this test covers only one side.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn power_fails_during_a_first_start() {
-    if skipped() {
-        return;
-    }
     let lives = async |kept| {
         let mut met = BTreeSet::new();
         for sync in (1..).step_by(stride()) {
@@ -219,10 +212,8 @@ async fn power_fails_during_a_first_start() {
 
 /// The state left by a process that was killed just after a snapshot had become its state.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn power_fails_after_an_unsynced_change_of_the_state() {
-    if skipped() {
-        return;
-    }
     let mut node = SingleNode::new(1, false);
     assert_eq!(node.live(None, 4, 10).await, End::Old);
     let state = node.disk.path().join("state");
@@ -239,10 +230,8 @@ async fn power_fails_after_an_unsynced_change_of_the_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn power_fails_during_later_starts_and_log_rotation() {
-    if skipped() {
-        return;
-    }
     // Each run starts with the data of the previous one.
     let lives = async |done, writes, length| {
         let mut node = SingleNode::new(u64::from(done), false);

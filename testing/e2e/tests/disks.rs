@@ -7,14 +7,13 @@ use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{Disk, Trouble};
 use muster_e2e::figures::figure;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Plan, until};
 use serde_json::json;
 
-/// Starts a single node on a simulated disk; `None` if this machine does not support it. The disk comes first in the
+/// Starts a single node on a simulated disk. The disk comes first in the
 /// tuple, because it must outlive the process.
-async fn alone() -> Option<(Disk, Cluster)> {
-    let disk = needs("root and /dev/fuse", Disk::mount())?;
+async fn alone() -> (Disk, Cluster) {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(1).lay();
     std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
     cluster.registry.start().await;
@@ -27,7 +26,7 @@ async fn alone() -> Option<(Disk, Cluster)> {
         answer.ok().filter(|answer| answer.status == 200)
     });
     assert!(founded.await.is_some(), "the node is not ready");
-    Some((disk, cluster))
+    (disk, cluster)
 }
 
 /// Writes a key. Returns the status, or 0 without a response.
@@ -46,8 +45,9 @@ async fn get(cluster: &Cluster, key: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_node_with_a_full_disk_refuses_writes_and_serves_reads() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let process = cluster.nodes[0].process.pid();
     assert_eq!(put(&cluster, "before", "kept").await, 201);
     // The log has room in its segment, so writes succeed until the node next measures the free space.
@@ -66,8 +66,9 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_reads() {
 /// The state engine writes and merges tables on a separate thread, and reports a failure only afterwards. Merging
 /// temporarily doubles the space of the tables, so a node can reach this state by itself.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_table_that_does_not_fit_causes_no_damage() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let process = cluster.nodes[0].process.pid();
     let long = "x".repeat(900_000);
     let failed = until(2 * SOON, async || {
@@ -105,8 +106,9 @@ async fn a_table_that_does_not_fit_causes_no_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_node_started_with_a_full_disk_waits_for_space() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     assert_eq!(put(&cluster, "before", "kept").await, 201);
     cluster.nodes[0].kill();
     disk.fill(0);
@@ -126,8 +128,9 @@ async fn a_node_started_with_a_full_disk_waits_for_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_stopped_node_restarted_with_a_full_disk_serves_reads() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let taken = until(SOON, async || is_taken(put(&cluster, "before", "kept").await).then_some(())).await;
     assert_eq!(taken, Some(()));
     assert!(cluster.nodes[0].stop().await.success());
@@ -141,8 +144,9 @@ async fn a_stopped_node_restarted_with_a_full_disk_serves_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_founder_with_a_full_disk_waits_for_space() {
-    let Some(disk) = needs("root and /dev/fuse", Disk::mount()) else { return };
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(1).lay();
     std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
     // The registry is not running yet, so the node waits for it while the test fills the disk.
@@ -174,8 +178,9 @@ async fn a_founder_with_a_full_disk_waits_for_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn reads_that_wait_for_the_disk_hold_up_no_others() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     // Values of this size do not share a block of the table.
     for key in ["cached", "stored"] {
         assert_eq!(put(&cluster, key, &key.repeat(2_000)).await, 201);
@@ -200,8 +205,9 @@ async fn reads_that_wait_for_the_disk_hold_up_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_node_reports_a_stalled_disk_and_recovers() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let metric =
         async |cluster: &Cluster| cluster.nodes[0].metric::<f64>(&cluster.http, "muster_disk_stalled_seconds").await;
     assert_eq!(metric(&cluster).await, Some(0.0));
@@ -232,8 +238,9 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
 
 /// The ring's files open during this request. That takes longer than the age of its first attempt.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_write_that_is_repeated_while_the_ring_opens_succeeds() {
-    let Some((disk, cluster)) = alone().await else { return };
+    let (disk, cluster) = alone().await;
     // The node must be older than the first attempt.
     tokio::time::sleep(Duration::from_millis(200)).await;
     disk.trouble(|trouble| trouble.slow = Duration::from_millis(20));
@@ -242,8 +249,9 @@ async fn a_write_that_is_repeated_while_the_ring_opens_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn requests_to_the_ring_end_while_the_disk_hangs() {
-    let Some((disk, cluster)) = alone().await else { return };
+    let (disk, cluster) = alone().await;
     let url = |path: &str| cluster.nodes[0].url(path);
     // These values are too long for the cache, and the later ones push the first one into a table.
     for number in 0..12 {
@@ -259,8 +267,9 @@ async fn requests_to_the_ring_end_while_the_disk_hangs() {
 /// A vote needs two syncs, which take longer here than a normal campaign. (A disk that needed a second per sync would
 /// count as stalled.)
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_single_node_with_a_slow_disk_leads_after_a_restart() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     assert!(cluster.nodes[0].stop().await.success());
     disk.trouble(|trouble| trouble.slow = Duration::from_millis(500));
     cluster.nodes[0].start().await;
@@ -269,8 +278,9 @@ async fn a_single_node_with_a_slow_disk_leads_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_registrys_record_survives_a_power_failure() {
-    let Some(disk) = needs("root and /dev/fuse", Disk::mount()) else { return };
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(1).lay();
     let data_dir = disk.path().join("fresh").join("registry");
     let at = cluster.registry.process.args_mut().iter().position(|arg| arg == "--data-dir").unwrap();
@@ -291,8 +301,9 @@ async fn a_registrys_record_survives_a_power_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_failed_sync_stops_the_node_without_data_loss() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     assert_eq!(put(&cluster, "before", "kept").await, 201);
     // The current segment. The next one, which is prepared in advance, is empty and could simply be created again.
     disk.trouble(|trouble| trouble.sync_fails_once = Some("log/0000000001.seg"));
@@ -306,8 +317,9 @@ async fn a_failed_sync_stops_the_node_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_failed_sync_of_the_ring_stops_the_node() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let url = cluster.nodes[0].url("/d/key");
     cluster.http.put(&url, "kept").ok().await;
     disk.trouble(|trouble| trouble.sync_fails_once = Some("ring/log/0000000001.seg"));
@@ -318,8 +330,9 @@ async fn a_failed_sync_of_the_ring_stops_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn acknowledged_writes_survive_a_power_failure() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     for lies in [false, true] {
         disk.trouble(|trouble| *trouble = Trouble { lies, ..Trouble::default() });
         let key = format!("lies-{lies}");
@@ -334,9 +347,10 @@ async fn acknowledged_writes_survive_a_power_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_with_a_stalled_disk_limits_its_memory() {
     const HALF_A_MIB: usize = 512 << 10;
-    let Some(disk) = needs("root and /dev/fuse", Disk::mount()) else { return };
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(3).lay();
     std::os::unix::fs::symlink(disk.path(), cluster.nodes[2].dir()).unwrap();
     cluster.registry.start().await;
@@ -385,8 +399,9 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
 
 /// The state engine flushes on a separate thread. If that thread fails, the node must not wait for it for ever.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_table_that_cannot_be_synced_stops_the_node() {
-    let Some((disk, mut cluster)) = alone().await else { return };
+    let (disk, mut cluster) = alone().await;
     let long = "x".repeat(100_000);
     for n in 0..12 {
         assert_eq!(put(&cluster, &format!("long/{n}"), &long).await, 201);

@@ -15,6 +15,7 @@ const ELECTION_TIMEOUT: &str = "2400ms";
 const QUIET: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_leader_stays_although_connections_open_slowly() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;

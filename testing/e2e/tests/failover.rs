@@ -8,7 +8,7 @@ use muster_api::ErrorCode;
 use muster_api::cluster::Leader;
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::figures::{bound, distribution, figure, rounds, summary};
+use muster_e2e::figures::{distribution, figure, rounds, summary};
 use muster_e2e::{Cluster, Load, eventually};
 use serde_json::json;
 
@@ -51,8 +51,10 @@ async fn the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost() {
     program.check(&there);
     plain.check(&there);
     // Allow twice the time on a busy machine, which is still less than the lease.
-    assert!(median < bound(MEDIAN, 2), "{text}");
-    assert!(worst < bound(WORST, 4), "{text}");
+    if muster_e2e::binaries::are_release() {
+        assert!(median < MEDIAN, "{text}");
+        assert!(worst < WORST, "{text}");
+    }
     let failed: Vec<_> = program.not_acked().collect();
     assert!(failed.is_empty(), "the client library hides the change of the leader: {failed:#?}");
 }
@@ -86,6 +88,7 @@ async fn all_nodes_are_killed_at_once_and_keep_their_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn stopping_the_leader_fails_no_write() {
     let mut cluster = Cluster::start(3).await;
     let mut undisturbed = Vec::new();
@@ -127,10 +130,11 @@ async fn stopping_the_leader_fails_no_write() {
     figure("before a SIGTERM, slowest write", &distribution(&undisturbed).2);
     figure("SIGTERM of the leader, slowest write", &text);
     figure("SIGTERM of the leader, the slowest of each round", &where_from.join("; "));
-    assert!(median < bound(HAND_OVER, 20) && worst < HAND_OVER * 20, "{text}");
+    assert!(median < HAND_OVER && worst < HAND_OVER * 20, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn a_transfer_of_the_leadership_fails_no_write() {
     let mut cluster = Cluster::start(3).await;
     let plain = Load::plain(&cluster.http, &cluster.endpoints(), "plain", 6);
@@ -173,10 +177,11 @@ async fn a_transfer_of_the_leadership_fails_no_write() {
     let failed: Vec<_> = plain.not_acked().collect();
     assert!(failed.is_empty(), "{failed:#?}");
     plain.check(&cluster.same_everywhere("plain").await);
-    assert!(median < bound(HAND_OVER, 20) && worst < HAND_OVER * 20, "{text}");
+    assert!(median < HAND_OVER && worst < HAND_OVER * 20, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn an_unresponsive_successor_is_skipped() {
     let mut cluster = Cluster::start(3).await;
     let mut took = Vec::new();
@@ -205,12 +210,13 @@ async fn an_unresponsive_successor_is_skipped() {
     }
     let (median, _, text) = distribution(&took);
     figure("unresponsive successor, slowest write", &text);
-    assert!(median < bound(Duration::from_millis(300), 3), "{text}");
+    assert!(median < Duration::from_millis(300), "{text}");
 }
 
 /// Regression test: reads make the old leader ask who leads, and these requests used to keep the other nodes from
 /// starting an election.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_failed_transfer_ends_in_an_election_despite_reads() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.settled().await;
@@ -248,6 +254,7 @@ async fn a_failed_transfer_ends_in_an_election_despite_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn one_of_three_nodes_reports_the_missing_majority() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -296,6 +303,7 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
 
 /// The consensus engine still names the last leader, even after a restart. The node must not report it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_isolated_follower_names_no_leader() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -317,6 +325,7 @@ async fn an_isolated_follower_names_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_unresponsive_leader_is_not_reported_as_missing() {
     let mut cluster = Cluster::start(3).await;
     eventually("requests arrive during the leader's lease", SOON, async || {

@@ -162,6 +162,7 @@ async fn no_node_accepts_a_write(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_founder_killed_before_the_record_returns_at_once() {
     let (mut cluster, proxy, founder) = founder_killed(Stuck::Before).await;
     assert!(recorded(&cluster).await.is_empty());
@@ -171,6 +172,7 @@ async fn a_founder_killed_before_the_record_returns_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_founder_killed_before_the_record_joins_another_cluster() {
     let (mut cluster, proxy, founder) = founder_killed(Stuck::Before).await;
     proxy.let_pass();
@@ -182,6 +184,7 @@ async fn a_founder_killed_before_the_record_joins_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_founder_killed_after_the_record_returns_at_once() {
     let (mut cluster, proxy, founder) = founder_killed(Stuck::After).await;
     let ids = recorded(&cluster).await;
@@ -192,6 +195,7 @@ async fn a_founder_killed_after_the_record_returns_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn nodes_wait_for_a_founder_killed_after_the_record() {
     let (mut cluster, proxy, founder) = founder_killed(Stuck::After).await;
     let ids = recorded(&cluster).await;
@@ -209,6 +213,7 @@ async fn nodes_wait_for_a_founder_killed_after_the_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_operator_gives_up_a_founder_with_a_lost_disk() {
     let (mut cluster, proxy, founder) = founder_killed(Stuck::After).await;
     let lost = recorded(&cluster).await;
@@ -227,6 +232,7 @@ async fn an_operator_gives_up_a_founder_with_a_lost_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_waiting_node_founds_no_cluster_for_a_wiped_registry() {
     let mut cluster = Cluster::start(1).await;
     let ids = recorded(&cluster).await;
@@ -249,6 +255,7 @@ async fn a_waiting_node_founds_no_cluster_for_a_wiped_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn of_two_registries_the_first_is_enough_to_found() {
     let mut cluster = Plan::new(0).without_registry().lay();
     let other_at = SocketAddr::from((cluster.ip, 8081));
@@ -305,6 +312,7 @@ fn add_named(cluster: &mut Cluster, more: &[&str]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn nodes_that_join_each_other_found_one_cluster() {
     for more in [&[][..], &["--bootstrap-expect", "3"]] {
         let mut cluster = Plan::new(0).without_registry().lay();
@@ -337,6 +345,7 @@ async fn nodes_that_join_each_other_found_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_founder_killed_at_once_without_a_registry_is_awaited() {
     let mut cluster = Plan::new(0).without_registry().lay();
     (0..3).for_each(|_| _ = add_named(&mut cluster, &[]));
@@ -356,6 +365,7 @@ async fn a_founder_killed_at_once_without_a_registry_is_awaited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_with_a_peer_founds_no_cluster_for_a_new_registry() {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].start().await;
@@ -371,6 +381,7 @@ async fn a_node_with_a_peer_founds_no_cluster_for_a_new_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn two_clusters_that_meet_report_it_without_a_registry() {
     let mut one = Plan::new(1).without_registry().lay();
     let mut two = Plan::new(1).without_registry().lay();

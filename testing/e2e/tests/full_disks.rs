@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use muster_api::Outcome;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
-use muster_e2e::figures::{bound, figure, summary};
-use muster_e2e::skip::needs;
+use muster_e2e::figures::{figure, summary};
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use serde_json::json;
 
@@ -24,18 +23,18 @@ const MOVES: Duration = Duration::from_secs(1);
 /// A refusal needs no communication except with the leader.
 const AT_ONCE: Duration = Duration::from_millis(100);
 
-/// Starts three nodes with further arguments, each on its own simulated disk. Returns `None` if this machine has none.
+/// Starts three nodes with further arguments, each on its own simulated disk.
 /// The disks come first in the tuple, because they must outlive the processes.
-async fn on_disks(args: &[&str]) -> Option<(Vec<Disk>, Cluster)> {
+async fn on_disks(args: &[&str]) -> (Vec<Disk>, Cluster) {
     let disks: Result<Vec<_>, _> = (0..3).map(|_| Disk::mount()).collect();
-    let disks = needs("root and /dev/fuse", disks)?;
+    let disks = disks.expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(3).args(args).lay();
     for (disk, node) in disks.iter().zip(&cluster.nodes) {
         symlink(disk.path(), node.dir()).unwrap();
     }
     cluster.registry.start().await;
     cluster.start_all().await;
-    Some((disks, cluster))
+    (disks, cluster)
 }
 
 /// Writes a key with a timeout of five seconds. Returns the status, or 0 without a response.
@@ -69,8 +68,9 @@ async fn becomes_leader(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_with_a_full_disk_transfers_the_leadership() {
-    let Some((disks, mut cluster)) = on_disks(&[]).await else { return };
+    let (disks, mut cluster) = on_disks(&[]).await;
     let full = cluster.settled().await;
     let process = cluster.nodes[full].process.pid();
     let id = cluster.nodes[full].id(&cluster.http).await;
@@ -87,7 +87,7 @@ async fn a_leader_with_a_full_disk_transfers_the_leadership() {
     .await;
     let took = since.elapsed();
     figure("another node leads after the leader's disk became full", &format!("{} ms", took.as_millis()));
-    assert!(took < bound(MOVES, 5), "{took:?}");
+    assert!(took < MOVES, "{took:?}");
     // Writes through all nodes must succeed, and the node with the full disk must return them.
     for round in 0..10 {
         for node in 0..3 {
@@ -142,8 +142,9 @@ async fn a_leader_with_a_full_disk_transfers_the_leadership() {
 /// Two of three disks become full: first those of both followers, gradually enough for the nodes to notice; then those
 /// of the leader and a follower, completely and at once.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_majority_of_full_disks_refuses_writes_at_once() {
-    let Some((disks, mut cluster)) = on_disks(&[]).await else { return };
+    let (disks, mut cluster) = on_disks(&[]).await;
     let processes: Vec<u32> = cluster.nodes.iter().map(|node| node.process.pid()).collect();
     for (round, with_leader, left) in [(0, false, NOTICED), (1, true, 0)] {
         let leader = cluster.settled().await;
@@ -187,7 +188,7 @@ async fn a_majority_of_full_disks_refuses_writes_at_once() {
         }
         figure(&format!("a refusal with 507 ({case})"), &summary(&times).2);
         let slowest = times.iter().max().unwrap();
-        assert!(*slowest < bound(AT_ONCE, 20), "{slowest:?}");
+        assert!(*slowest < AT_ONCE, "{slowest:?}");
 
         // Free space on one of the two disks must be enough, without any intervention.
         disks[full[round % 2]].empty();
@@ -217,10 +218,11 @@ async fn a_majority_of_full_disks_refuses_writes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_ring_bears_one_full_disk_and_reads_with_two() {
     /// Enough keys that each node is the first owner of some.
     const KEYS: usize = 12;
-    let Some((disks, cluster)) = on_disks(&[]).await else { return };
+    let (disks, cluster) = on_disks(&[]).await;
     let url = |node: usize, key: usize| cluster.nodes[node % 3].url(&format!("/d/{key}"));
     let write_all = async |value: &str, w: &str| {
         for key in 0..KEYS {
@@ -275,10 +277,11 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
 /// Regression test: a full follower cannot apply entries, and the notifications about committed entries queued up.
 /// After a thousand of them, the consensus engine blocked as well.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_that_is_full_for_long_still_votes() {
     /// These writes come one after another, so that each is committed separately.
     const MANY: usize = 1_200;
-    let Some((disks, mut cluster)) = on_disks(&[]).await else { return };
+    let (disks, mut cluster) = on_disks(&[]).await;
     let leader = cluster.settled().await;
     let full = (leader + 1) % 3;
     let third = (leader + 2) % 3;
@@ -297,10 +300,9 @@ async fn a_follower_that_is_full_for_long_still_votes() {
 
 /// Regression test: votes and the shutdown used to wait behind log entries for which there was no space.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_with_a_full_log_follows_the_next_leader() {
-    let Some((disks, mut cluster)) = on_disks(&["--snapshot-every", "1MiB", "--log-keep", "1MiB"]).await else {
-        return;
-    };
+    let (disks, mut cluster) = on_disks(&["--snapshot-every", "1MiB", "--log-keep", "1MiB"]).await;
     let leader = cluster.settled().await;
     let full = (leader + 1) % 3;
     let third = (leader + 2) % 3;

@@ -6,15 +6,15 @@ use std::time::Duration;
 use muster_e2e::figures::figure;
 use muster_e2e::gossip::Settings;
 use muster_e2e::gossip::real::Agents;
-use muster_e2e::skip::needs;
 
 /// Far longer than the two seconds or so that each step takes. The benchmark measures the speed.
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs root"]
 fn members_detect_crashes_and_tolerate_packet_loss() {
     let agents = Agents::start(env!("CARGO_BIN_EXE_gossip_agent").into(), 8, Settings::Lifeguard);
-    let Some(mut agents) = needs("root and network namespaces", agents) else { return };
+    let mut agents = agents.expect("this test needs root and network namespaces");
     let joined = agents.joined().unwrap();
     figure("8 processes see each other after", &format!("{} ms", joined.as_millis()));
     let deaths = agents.kill(2).unwrap();

@@ -6,23 +6,22 @@ use std::time::Instant;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Load, eventually, firewall};
 
-/// A cluster of three nodes, in which all packets on the leader's current connections are dropped; `None` if this
-/// machine does not support it.
-async fn forgotten() -> Option<(Net, Cluster, usize)> {
-    let net = needs("root and network namespaces", Net::new(3))?;
+/// A cluster of three nodes, in which all packets on the leader's current connections are dropped.
+async fn forgotten() -> (Net, Cluster, usize) {
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     let leader = cluster.leader().await;
-    let streams = needs("nft and ss", firewall::forget(&net, leader))?;
+    let streams = firewall::forget(&net, leader).expect("this test needs nft and ss");
     assert!(streams >= 6, "log entries, heartbeats and requests to both followers: {streams}");
-    Some((net, cluster, leader))
+    (net, cluster, leader)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn writes_continue_through_every_node() {
-    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let (net, mut cluster, leader) = forgotten().await;
     let began = Instant::now();
     for node in 0..3 {
         eventually("a write through every node", SOON, async || {
@@ -39,8 +38,9 @@ async fn writes_continue_through_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn linearizable_reads_continue_without_writes() {
-    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let (net, mut cluster, leader) = forgotten().await;
     let began = Instant::now();
     for node in 0..3 {
         eventually("a linearizable read through every node", SOON, async || {
@@ -58,8 +58,9 @@ async fn linearizable_reads_continue_without_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_cluster_keeps_a_leader_under_load() {
-    let Some((net, mut cluster, leader)) = forgotten().await else { return };
+    let (net, mut cluster, leader) = forgotten().await;
     let everybody: Vec<String> = (0..3).map(|node| cluster.endpoint(node)).collect();
     let load = Load::plain(&cluster.http, &everybody, "load", 3);
     let since = Instant::now();

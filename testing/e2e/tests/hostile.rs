@@ -10,7 +10,6 @@ use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::process::Process;
-use muster_e2e::skip::needs;
 use muster_e2e::strangers::{connect, connect_from, ended, hears, open_files};
 use muster_e2e::{Cluster, Http, Plan, RegistryServer, binaries, eventually};
 use tokio::io::AsyncWriteExt;
@@ -53,9 +52,10 @@ async fn works(http: &Http, url: &str, rounds: usize) -> Vec<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn ten_thousand_idle_connections_do_no_harm() {
     const MANY: usize = 10_000;
-    let Some(()) = needs("many open files", open_files(MANY as u64 + 1_000)) else { return };
+    open_files(MANY as u64 + 1_000).expect("this test needs many open files");
     let cluster = lone().await;
     let node = &cluster.nodes[0];
     let registry = &mut registry_beside(&cluster);
@@ -96,6 +96,7 @@ fn address(registry: &RegistryServer) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn slow_and_greedy_clients_do_not_block_others() {
     const EACH: usize = 280;
     let cluster = lone().await;
@@ -203,10 +204,11 @@ async fn a_wrong_content_length_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn too_many_waiting_reads_are_refused_at_once() {
     const MANY: usize = 4_500;
     const BOUND: usize = 4_096;
-    let Some(()) = needs("many open files", open_files(MANY as u64 * 2 + 1_000)) else { return };
+    open_files(MANY as u64 * 2 + 1_000).expect("this test needs many open files");
     let cluster = lone().await;
     let node = &cluster.nodes[0];
     let at_rest = node.process.resident_bytes();
@@ -261,6 +263,7 @@ async fn are_refused(strangers: &[TcpStream], expected: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn a_node_keeps_working_when_open_files_run_out() {
     let cluster = &mut Plan::new(1).without_registry().lay();
     // A shell with a limit of 160 open files, which the node inherits.
@@ -312,8 +315,9 @@ fn knock(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn strangers_at_the_peer_port_do_not_block_peers() {
-    let Some(()) = needs("many open files", open_files(4_000)) else { return };
+    open_files(4_000).expect("this test needs many open files");
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let to = cluster.nodes[leader].peer();

@@ -100,6 +100,7 @@ fn open_preface() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_stranger_without_the_key_learns_nothing() {
     let key = new_key().await;
     let (mut cluster, mine, taps) = cluster(&[&key]).await;
@@ -193,6 +194,7 @@ impl Writers {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn encryption_is_enabled_and_keys_change_under_load() {
     let key = new_key().await;
     let (cluster, mine, taps) = cluster(&["plain", &key]).await;
@@ -254,6 +256,7 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
 
 /// The rolling change from an unencrypted to an encrypted cluster, and back (`docs/operations/peer-keys.md`).
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn encryption_is_enabled_by_a_rolling_restart() {
     let key = new_key().await;
     let mut cluster = Cluster::start(3).await;
@@ -303,6 +306,7 @@ async fn encryption_is_enabled_by_a_rolling_restart() {
 /// Writes are being forwarded to the leader when the connection closes. The follower must forward them again, and the
 /// leader must apply them only once.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn forwarded_writes_survive_the_removal_of_a_key() {
     let texts = [new_key().await, new_key().await];
     let mut cluster = Plan::new(0).expect(3).lay();
@@ -361,6 +365,7 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     let (mut cluster, mine, _taps) = cluster(&[&new_key().await]).await;
     let old = keys(&cluster, &mine, &["list"]).await[0].1[0].clone();

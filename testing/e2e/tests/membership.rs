@@ -9,7 +9,6 @@ use muster_api::cluster::{Config, MemberState, Role};
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::folder::copy;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Plan, eventually, until};
 use serde_json::json;
 use uuid::Uuid;
@@ -42,6 +41,7 @@ async fn ids(cluster: &Cluster) -> Vec<Uuid> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn clusters_grow_to_five_voters_and_then_add_learners() {
     let mut cluster = Plan::new(1).start().await;
     assert_eq!(cluster.status(0).await.failures_tolerated, 0);
@@ -78,6 +78,7 @@ async fn clusters_grow_to_five_voters_and_then_add_learners() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_that_left_stays_away() {
     let mut cluster = Cluster::start(4).await;
     let all = ids(&cluster).await;
@@ -139,6 +140,7 @@ async fn the_leader_can_be_asked_to_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn only_the_dead_are_removed_and_never_the_majority() {
     let mut cluster = Cluster::start(3).await;
     let all = ids(&cluster).await;
@@ -176,6 +178,7 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
 /// Regression test: open files survive the deletion of their folder. Without a check, the node would acknowledge writes
 /// that are on no disk.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_whose_data_dir_is_deleted_stops() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let victim = cluster.leader().await;
@@ -192,6 +195,7 @@ async fn a_node_whose_data_dir_is_deleted_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_learner_takes_the_place_of_a_dead_voter() {
     let mut cluster = Plan::new(3).args(&["--voters", "3", "--replace-after", "2s"]).start().await;
     let learner = cluster.add(&[]);
@@ -223,9 +227,10 @@ async fn a_learner_takes_the_place_of_a_dead_voter() {
 
 /// Gossip considers the voter alive all the time.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
     let mounted: Result<Vec<Disk>, _> = (0..3).map(|_| Disk::mount()).collect();
-    let Some(disks) = needs("root and /dev/fuse", mounted) else { return };
+    let disks = mounted.expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(3).args(&["--voters", "3", "--replace-after", "2s"]).lay();
     for (disk, node) in disks.iter().zip(&cluster.nodes) {
         std::os::unix::fs::symlink(disk.path(), node.dir()).unwrap();
@@ -253,6 +258,7 @@ async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn without_a_learner_a_dead_voter_keeps_its_seat() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let all: BTreeSet<_> = ids(&cluster).await.into_iter().collect();
@@ -288,6 +294,7 @@ async fn a_node_with_a_lost_volume_returns_as_a_new_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_that_was_rolled_back_does_not_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use muster_e2e::figures::figure;
-use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, binaries, until};
 
 /// Limit for a node with 10,000 keys of 256 bytes that is idle after a load.
@@ -13,12 +12,9 @@ const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn ten_thousand_keys_at_rest() {
-    if !binaries::are_release() {
-        return not_asked_for(
-            "this measurement needs a release build: `cargo nextest run --release`, or set MUSTER_BIN_DIR",
-        );
-    }
+    assert!(binaries::are_release(), "this test needs release binaries in MUSTER_BIN_DIR");
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let writer = |writer: usize| {

@@ -35,6 +35,7 @@ async fn comes_back_as_another(cluster: &mut Cluster, node: usize, before: Uuid)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_old_disk_does_not_vote_after_a_full_restart() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;
@@ -105,6 +106,7 @@ async fn an_old_disk_does_not_vote_after_a_full_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_copy_of_a_running_node_counts_as_an_old_disk() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;
@@ -141,6 +143,7 @@ async fn a_copy_of_a_running_node_counts_as_an_old_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "5m"]).start().await;
     let running = cluster.leader().await;
@@ -195,6 +198,7 @@ async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn an_old_disk_of_the_founder_does_not_fork_the_cluster() {
     let mut cluster = Plan::new(1).args(&["--replace-after", "2s"]).start().await;
     let before = cluster.nodes[0].id(&cluster.http).await;
@@ -238,6 +242,7 @@ async fn an_old_disk_of_the_founder_does_not_fork_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_rolled_back_founder_without_peers_rejoins() {
     let mut cluster = Plan::new(1).without_registry().args(&["--replace-after", "2s"]).lay();
     cluster.nodes[0].start().await;
@@ -271,6 +276,7 @@ async fn a_rolled_back_founder_without_peers_rejoins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn the_only_voter_continues_after_a_search_for_others() {
     let mut cluster = Plan::new(1).args(&["--voters", "1"]).start().await;
     let other = cluster.add(&[]);

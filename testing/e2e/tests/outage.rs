@@ -6,9 +6,8 @@
 use std::time::{Duration, Instant};
 
 use muster_e2e::cluster::SOON;
-use muster_e2e::figures::{bound, distribution, figure, rounds};
+use muster_e2e::figures::{distribution, figure, rounds};
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Load};
 
 /// Limit for the time from the loss of the leader to the next acknowledged write through another node. It covers the
@@ -48,17 +47,18 @@ async fn without_writes(
     let (through_library, _, library) = distribution(&library);
     figure(&format!("{what}, next write through another node"), &text);
     figure(&format!("{what}, next write of the client library"), &library);
-    assert!(median < bound(MEDIAN, 3), "{what}: {text}");
-    assert!(through_library < bound(MEDIAN, 3), "{what}, client library: {library}");
+    assert!(median < MEDIAN, "{what}: {text}");
+    assert!(through_library < MEDIAN, "{what}, client library: {library}");
 }
 
-fn machines() -> Option<Net> {
-    needs("root and network namespaces", Net::new(3))
+fn machines() -> Net {
+    Net::new(3).expect("this test needs root and network namespaces")
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_leaders_host_is_lost() {
-    let Some(net) = machines() else { return };
+    let net = machines();
     let mut cluster = net.cluster().await;
     let lose = |cluster: &mut Cluster, leader: usize| {
         net.power_off(leader);
@@ -72,8 +72,9 @@ async fn the_leaders_host_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_leader_loses_contact_with_its_peers_only() {
-    let Some(net) = machines() else { return };
+    let net = machines();
     let mut cluster = net.cluster().await;
     let others = |leader: usize| (0..3).filter(move |&node| node != leader);
     let lose = |_: &mut Cluster, leader: usize| others(leader).for_each(|other| net.part(leader, other));
@@ -82,6 +83,7 @@ async fn the_leader_loses_contact_with_its_peers_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn the_leader_is_paused() {
     let mut cluster = Cluster::start(3).await;
     let lose = |cluster: &mut Cluster, leader: usize| cluster.nodes[leader].process.pause();

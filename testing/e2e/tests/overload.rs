@@ -8,9 +8,8 @@
 use std::time::{Duration, Instant};
 
 use muster_e2e::cluster::SOON;
-use muster_e2e::figures::{bound, figure, summary};
+use muster_e2e::figures::{figure, summary};
 use muster_e2e::history::{Fate, Written};
-use muster_e2e::skip::needs;
 use muster_e2e::strangers::open_files;
 use muster_e2e::{Cluster, History, Http, eventually};
 use tokio::task::JoinSet;
@@ -125,7 +124,7 @@ impl Overloaded {
             self.responses.push(response);
         }
         let (median, worst, text) = summary(&times);
-        assert!(median < bound(AT_ONCE, 10) && worst < NO_WAIT, "{text}");
+        assert!(median < AT_ONCE && worst < NO_WAIT, "{text}");
         text
     }
 
@@ -157,19 +156,20 @@ impl Overloaded {
         let history = History { writes: self.responses.into_iter().map(|response| response.write).collect() };
         let counts = history.counts();
         figure(what, &format!("{counts}; all answered after {} ms, then a normal write: {text}", answered.as_millis()));
-        assert!(median < bound(USUAL_LATENCY, 10), "{text}");
+        assert!(median < USUAL_LATENCY, "{text}");
         history.check(&self.cluster.same_everywhere("crowd/").await);
         history.acked().count()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn thousands_of_surplus_writes_are_refused() {
     const MANY: usize = 5_000;
     const WAVE: usize = 500;
     /// 64 KiB per accepted write: its connection (about 20 KiB), its request and its log entry. 256 MiB in total.
     const MAX_GROWTH: u64 = IN_FLIGHT as u64 * (64 << 10);
-    let Some(()) = needs("many open files", open_files(MANY as u64 * 2 + 1_000)) else { return };
+    open_files(MANY as u64 * 2 + 1_000).expect("this test needs many open files");
     let mut overloaded = Overloaded::new().await;
     // Send the writes in waves. If all connections were opened at once, some would stay silent for more than 5 s, and
     // the node would close them.
@@ -198,6 +198,7 @@ async fn thousands_of_surplus_writes_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn long_values_beyond_the_memory_limit_are_refused() {
     /// 1 MiB, the maximum length of a value, minus a unique part.
     const LONG: usize = (1 << 20) - 16;

@@ -9,7 +9,6 @@ use muster_cluster::swim::wire::PACKET_BUDGET;
 use muster_e2e::cli::muster;
 use muster_e2e::figures::figure;
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::{Process, eventually, firewall};
 use tempfile::TempDir;
 
@@ -28,9 +27,8 @@ struct Broadcasters {
     _folder: TempDir,
 }
 
-/// `None` if this machine does not support it.
-async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -> Option<Broadcasters> {
-    let net = needs("root and network namespaces", Net::new(3))?;
+async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -> Broadcasters {
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let folder = TempDir::new().unwrap();
     let path = |name: String| folder.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("keys".into()), muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
@@ -61,7 +59,7 @@ async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -
         member.spawn();
         members.push(member);
     }
-    Some(Broadcasters { net, members, _folder: folder })
+    Broadcasters { net, members, _folder: folder }
 }
 
 impl Broadcasters {
@@ -95,15 +93,17 @@ impl Broadcasters {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_longest_packets_are_not_fragmented_with_ipv4() {
-    let Some(net) = broadcasters(|net, machine| Ok(net.address(machine).into())).await else { return };
+    let net = broadcasters(|net, machine| Ok(net.address(machine).into())).await;
     net.long_ones_arrive_whole().await;
     net.on_a_narrower_wire_they_do_not("not_whole").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_longest_packets_are_not_fragmented_with_ipv6() {
-    let Some(net) = broadcasters(|net, machine| net.add_ipv6(machine).map(IpAddr::from)).await else { return };
+    let net = broadcasters(|net, machine| net.add_ipv6(machine).map(IpAddr::from)).await;
     net.long_ones_arrive_whole().await;
     net.on_a_narrower_wire_they_do_not("not_whole_v6").await;
 }

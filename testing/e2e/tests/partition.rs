@@ -10,12 +10,12 @@ use muster_e2e::cli::muster_on;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::netns::{Net, Way};
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Load, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_without_a_majority_refuses_writes() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     for (machine, node) in cluster.nodes.iter().enumerate() {
         let members = node.members(&cluster.http).await.unwrap();
@@ -76,8 +76,9 @@ async fn a_leader_without_a_majority_refuses_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_watch_leaves_a_minority_with_the_leader() {
-    let Some(net) = needs("root and network namespaces", Net::new(5)) else { return };
+    let net = Net::new(5).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     let leader = cluster.leader().await;
     let [follower, majority @ ..] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
@@ -98,6 +99,7 @@ async fn a_watch_leaves_a_minority_with_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_resumed_leader_returns_no_outdated_data() {
     let mut cluster = Cluster::start(3).await;
     for round in 0..3 {
@@ -170,6 +172,7 @@ fn established(port: u16) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_resumed_follower_catches_up_without_an_election() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -205,7 +208,7 @@ async fn a_resumed_follower_catches_up_without_an_election() {
 /// must survive. Afterwards, all nodes must agree again.
 async fn one_way(way: Way, of_leader: bool) {
     let net = Net::new(3).and_then(|net| net.cut_one_way(0, way).map(|()| net));
-    let Some(net) = needs("root, network namespaces and nft", net) else { return };
+    let net = net.expect("this test needs root, network namespaces and nft");
     net.mend(0);
     let mut cluster = net.cluster().await;
     let leader = cluster.leader().await;
@@ -258,21 +261,25 @@ async fn one_way(way: Way, of_leader: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_that_cannot_send_is_replaced() {
     one_way(Way::Out, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_that_cannot_receive_is_replaced() {
     one_way(Way::In, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_that_cannot_send_causes_no_election() {
     one_way(Way::Out, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_that_cannot_receive_causes_no_election() {
     one_way(Way::In, false).await;
 }

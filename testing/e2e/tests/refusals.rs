@@ -65,6 +65,7 @@ fn assert_private(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn new_data_is_private_and_wider_modes_get_a_warning() {
     let mut cluster = Cluster::start(1).await;
     let backup = cluster.folder("backup").display().to_string();
@@ -108,6 +109,7 @@ async fn a_data_dir_of_a_cluster_with_another_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn clusters_with_the_same_name_never_merge() {
     let mut other = lone().await;
     assert!(other.nodes[0].stop().await.success());
@@ -238,6 +240,7 @@ async fn damaged_small_files() {
 /// An id with a changed digit is still a valid id. It would make the node a stranger, or the only member of an unknown
 /// cluster.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn small_files_with_a_flipped_bit() {
     let mut cluster = lone().await;
     cluster.nodes[0].kill();
@@ -265,6 +268,7 @@ async fn small_files_with_a_flipped_bit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn rollback_data_of_a_newer_format() {
     let mut cluster = lone().await;
     assert!(cluster.nodes[0].stop().await.success());
@@ -278,6 +282,7 @@ async fn rollback_data_of_a_newer_format() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn invalid_peer_addresses_are_skipped_and_logged() {
     let mut cluster = lone().await;
     assert!(cluster.nodes[0].stop().await.success());
@@ -334,6 +339,7 @@ async fn ports_that_are_in_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_that_could_never_find_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display().to_string();
@@ -392,6 +398,7 @@ async fn flags_that_make_no_sense() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_killed_single_node_keeps_acknowledged_writes() {
     let mut cluster = lone().await;
     let mut histories = Vec::new();
@@ -411,6 +418,7 @@ async fn a_killed_single_node_keeps_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
     let mut cluster = Cluster::start(3).await;
     // A read that waits for a revision that will never exist.
@@ -426,11 +434,13 @@ async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
     assert!(took < Duration::from_secs(5), "{took:?}");
     let answer = waiting.await.unwrap().expect("the waiting read is answered");
     assert_eq!(answer.status, 503, "{}", answer.text());
-    assert_eq!(cluster.registry.process.terminate(Duration::from_secs(5)).await.code(), Some(0));
+    // The registry stops within a second, although the other nodes have idle connections to it.
+    assert_eq!(cluster.registry.process.terminate(Duration::from_secs(1)).await.code(), Some(0));
 }
 
 /// Each limit ends the start at another file.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn too_many_open_files_are_not_reported_as_damage() {
     let mut cluster = lone().await;
     assert!(cluster.nodes[0].stop().await.success());

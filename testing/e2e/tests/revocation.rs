@@ -125,6 +125,7 @@ async fn a_revoke_never_deletes_the_key_of_another_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;
@@ -144,6 +145,7 @@ async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn long_answers_end_with_their_permission() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;

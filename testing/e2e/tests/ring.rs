@@ -134,6 +134,7 @@ async fn the_library_resolves_siblings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn the_ring_grows_and_loses_a_node_without_losing_a_key() {
     let mut cluster = Cluster::start(3).await;
     let key = |number: usize| format!("key{number}");
@@ -167,6 +168,7 @@ async fn the_ring_grows_and_loses_a_node_without_losing_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_that_was_down_gets_what_it_has_missed() {
     let mut cluster = Cluster::start(3).await;
     let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
@@ -212,6 +214,7 @@ async fn total(cluster: &Cluster, metric: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_read_moves_no_value_between_equal_owners() {
     let cluster = Cluster::start(3).await;
     let value = "x".repeat(500_000);
@@ -244,6 +247,7 @@ async fn use_keys(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn the_library_sends_requests_straight_to_an_owner() {
     let mut cluster = Cluster::start(5).await;
     let [client, blind] =
@@ -280,6 +284,7 @@ async fn in_three_zones(cluster: &Cluster) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn no_zone_has_two_copies_of_a_key() {
     let mut cluster = Plan::new(0).expect(5).lay();
     for zone in ["a", "b", "c", "a", "b"] {
@@ -308,6 +313,7 @@ async fn no_zone_has_two_copies_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_repeated_write_avoids_the_first_owner() {
     let cluster = Cluster::start(3).await;
     cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
@@ -321,6 +327,7 @@ async fn a_repeated_write_avoids_the_first_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_silent_owner_fails_no_request() {
     let cluster = Cluster::start(4).await;
     put(&cluster, 0, "key0", "old").await;
@@ -345,6 +352,7 @@ async fn a_silent_owner_fails_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_node_leaves_after_its_data_has_moved() {
     let mut cluster = Cluster::start(4).await;
     for number in 0..100 {
@@ -368,6 +376,7 @@ async fn a_node_leaves_after_its_data_has_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn leave_names_the_dead_node_that_it_waits_for() {
     let mut cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "value").await;
@@ -385,6 +394,7 @@ async fn leave_names_the_dead_node_that_it_waits_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_delete_is_forgotten_once_every_node_knows_it() {
     let mut cluster = Cluster::start(3).await;
     let unwritten = get(&cluster, 0, "key").await.header("muster-context").unwrap().to_owned();
@@ -408,6 +418,7 @@ async fn a_delete_is_forgotten_once_every_node_knows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
     let mut cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "old").await;
@@ -441,6 +452,7 @@ async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn slots_continue_from_their_last_copy() {
     let mut cluster = Cluster::start(5).await;
     let keys = || (0..50).map(|number| format!("key{number}"));
@@ -472,6 +484,7 @@ async fn slots_continue_from_their_last_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn the_ring_continues_from_one_disk() {
     let mut cluster = Cluster::start(3).await;
     for number in 0..50 {

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, eventually};
 use rand::RngExt;
 
@@ -17,14 +16,15 @@ const VALUE: usize = 1_000_000;
 const KBIT: u32 = 512;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_returning_node_catches_up_over_a_slow_link() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster().await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
     cluster.nodes[away].stop().await;
     cluster.http.put(cluster.nodes[leader].url("/kv/long"), "x".repeat(VALUE)).ok().await;
-    let Some(()) = needs("tc", net.narrow(away, KBIT, 200)) else { return };
+    net.narrow(away, KBIT, 200).expect("this test needs tc");
     let began = Instant::now();
     cluster.nodes[away].spawn();
     eventually("the follower has the value", 4 * SOON, async || {
@@ -73,8 +73,9 @@ const EARLY: [&str; 6] = ["--snapshot-every", "1MiB", "--log-keep", "1MiB", "--e
 
 /// At 4 Mbit/s, a snapshot of 52 MB would take 104 s. Meanwhile the test writes less than the size of the snapshot.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn writes_during_a_snapshot_do_not_cause_another() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster_with(&EARLY).await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
@@ -89,7 +90,7 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
         (index(&cluster, leader, "purged").await > left).then_some(())
     })
     .await;
-    let Some(()) = needs("tc", net.narrow(away, 4_000, 200)) else { return };
+    net.narrow(away, 4_000, 200).expect("this test needs tc");
     cluster.nodes[away].spawn();
     let sent =
         |cluster: &Cluster| cluster.nodes[away].process.whole_log().matches("receiving a snapshot up to").count();
@@ -113,12 +114,13 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
 
 /// 4 Mbit/s is slower than the writes, but some data always gets through.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_follower_slower_than_the_writes_does_not_keep_the_log() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster_with(&EARLY).await;
     let leader = cluster.leader().await;
     let slow = (leader + 1) % 3;
-    let Some(()) = needs("tc", net.narrow(slow, 4_000, 200)) else { return };
+    net.narrow(slow, 4_000, 200).expect("this test needs tc");
     let left = index(&cluster, leader, "last_log").await;
     let mut written = 0;
     let mut value = dense();
@@ -136,8 +138,9 @@ async fn a_follower_slower_than_the_writes_does_not_keep_the_log() {
 /// At 256 kbit/s, the snapshot takes 33 s. That is longer than its receiver may be silent, although data arrives all
 /// the time.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_snapshot_gets_through_a_slow_link() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = net.cluster_with(&["--snapshot-every", "1MiB", "--log-keep", "1MiB"]).await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
@@ -152,7 +155,7 @@ async fn a_snapshot_gets_through_a_slow_link() {
     // The snapshot would have the earlier values too.
     let last = cluster.http.put(cluster.nodes[leader].url("/kv/short"), "").ok().await.revision();
     cluster.client().compact(last).await.unwrap();
-    let Some(()) = needs("tc", net.narrow(away, 256, 200)) else { return };
+    net.narrow(away, 256, 200).expect("this test needs tc");
     let began = Instant::now();
     cluster.nodes[away].spawn();
     eventually("the follower has the value", 6 * SOON, async || {
@@ -169,13 +172,14 @@ async fn a_snapshot_gets_through_a_slow_link() {
 
 /// At 8 Mbit/s, a value takes a second, and another one always follows.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn reads_do_not_wait_for_forwarded_values() {
-    let Some(net) = needs("root and network namespaces", Net::new(3)) else { return };
+    let net = Net::new(3).expect("this test needs root and network namespaces");
     let cluster = &mut net.cluster().await;
     let follower = (cluster.leader().await + 1) % 3;
     let cluster = &*cluster;
     let slow = "qdisc add dev eth0 root tbf rate 8mbit burst 16kb latency 100ms";
-    let Some(_) = needs("tc", net.tc(follower, slow)) else { return };
+    net.tc(follower, slow).expect("this test needs tc");
     let written = Cell::new(0);
     let writes = async |key| {
         let mut value = dense();

@@ -7,7 +7,6 @@ use std::time::Duration;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::figures::figure;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Plan, eventually};
 
 const MB: usize = 1_000_000;
@@ -15,15 +14,15 @@ const MB: usize = 1_000_000;
 /// The smallest disk that is supported (docs/operations/sizing.md).
 const SMALLEST: u64 = 256 * MB as u64;
 
-/// A node that founds a cluster by itself, on an empty disk of this size. `None`: this machine does not let us.
-async fn alone(size: u64) -> Option<(Disk, Cluster)> {
-    let disk = needs("root and /dev/fuse", Disk::mount())?;
+/// A node that founds a cluster by itself, on an empty disk of this size.
+async fn alone(size: u64) -> (Disk, Cluster) {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     disk.fill(size);
     let mut cluster = Plan::new(1).lay();
     symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
     cluster.registry.start().await;
     cluster.nodes[0].start().await;
-    Some((disk, cluster))
+    (disk, cluster)
 }
 
 /// The status and the text of the answer. Each value is different, so that no layer can compress or merge them.
@@ -51,8 +50,9 @@ fn table_bytes(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_small_disk_takes_far_more_writes_than_it_holds() {
-    let Some((_disk, mut cluster)) = alone(SMALLEST).await else { return };
+    let (_disk, mut cluster) = alone(SMALLEST).await;
     cluster.usable().await;
     let mut refused = 0;
     for number in 0..160 {
@@ -70,8 +70,9 @@ async fn a_small_disk_takes_far_more_writes_than_it_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_full_disk_refuses_values_takes_deletes_and_recovers() {
-    let Some((_disk, mut cluster)) = alone(SMALLEST).await else { return };
+    let (_disk, mut cluster) = alone(SMALLEST).await;
     cluster.usable().await;
     let mut taken = 0;
     let refusal = loop {
@@ -99,8 +100,9 @@ async fn a_full_disk_refuses_values_takes_deletes_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_first_start_without_space_can_be_stopped() {
-    let Some((_disk, mut cluster)) = alone(50 * MB as u64).await else { return };
+    let (_disk, mut cluster) = alone(50 * MB as u64).await;
     eventually("it says how much is needed", SOON, async || {
         let ready = cluster.http.get(cluster.nodes[0].url("/readyz")).send().await.ok()?;
         (ready.status == 503 && ready.text().contains("MiB are needed")).then_some(())
@@ -110,8 +112,9 @@ async fn a_first_start_without_space_can_be_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn deleted_values_free_their_space_while_nothing_is_written() {
-    let Some((_disk, mut cluster)) = alone(1 << 30).await else { return };
+    let (_disk, mut cluster) = alone(1 << 30).await;
     cluster.usable().await;
     for number in 0..60 {
         assert_eq!(put(&cluster, &format!("many/{number}"), number).await.0, 201);

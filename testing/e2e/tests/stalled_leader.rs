@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use muster_api::cluster::Status;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
-use muster_e2e::figures::{bound, figure};
+use muster_e2e::figures::figure;
 use muster_e2e::http::Http;
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Plan, eventually};
 use uuid::Uuid;
 
@@ -26,18 +25,18 @@ const ASKS: Duration = Duration::from_millis(500);
 /// next leader or this time is over.
 const BELIEVES: Duration = Duration::from_millis(600);
 
-/// Starts three nodes on simulated disks; `None` if this machine does not support it. The disks come first in the
+/// Starts three nodes on simulated disks. The disks come first in the
 /// tuple, because they must outlive the processes.
-async fn three() -> Option<(Vec<Disk>, Cluster, usize)> {
+async fn three() -> (Vec<Disk>, Cluster, usize) {
     let mounted: Result<Vec<Disk>, _> = (0..3).map(|_| Disk::mount()).collect();
-    let disks = needs("root and /dev/fuse", mounted)?;
+    let disks = mounted.expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(3).lay();
     for (disk, node) in disks.iter().zip(&cluster.nodes) {
         std::os::unix::fs::symlink(disk.path(), node.dir()).unwrap();
     }
     cluster.registry.start().await;
     let leader = cluster.start_all().await;
-    Some((disks, cluster, leader))
+    (disks, cluster, leader)
 }
 
 /// The acknowledged writes. The keys `n/1`, `n/2`, ... are written once each, in order.
@@ -128,8 +127,9 @@ async fn claims(http: Http, endpoint: String, id: Uuid, over: Instant) -> Claims
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_leader_with_a_stalled_disk_is_replaced() {
-    let Some((disks, mut cluster, leader)) = three().await else { return };
+    let (disks, mut cluster, leader) = three().await;
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let id = cluster.nodes[leader].id(&cluster.http).await;
     let acked = Arc::new(Acked::default());
@@ -196,13 +196,10 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     assert!(waited > 0, "no call waited for the disk");
     assert!(answered > 0, "no read was answered, so nothing was tested");
     assert_eq!(old, [""; 0], "linearizable reads returned outdated data");
-    assert!(led <= bound(ANOTHER_LEADS, 2), "another node led only after {led:?}");
-    let believed = bound(ANOTHER_LEADS, 2) + BELIEVES;
+    assert!(led <= ANOTHER_LEADS, "another node led only after {led:?}");
+    let believed = ANOTHER_LEADS + BELIEVES;
     assert!(claimed.is_none_or(|last| last <= believed), "the node still claimed to lead after {claimed:?}");
-    assert!(
-        next.is_some_and(|next| next <= bound(ANOTHER_LEADS, 2) + ASKS),
-        "the next write succeeded only after {next:?}"
-    );
+    assert!(next.is_some_and(|next| next <= ANOTHER_LEADS + ASKS), "the next write succeeded only after {next:?}");
     cluster.settled().await;
     let truth = cluster.same_everywhere("n/").await;
     assert!(truth.len() as u64 >= at.len() as u64, "only {} of {} acknowledged writes exist", truth.len(), at.len());
@@ -210,8 +207,9 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
 
 /// Here, only the thread that checks the disk waits for it. So its report alone must trigger the transfer.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
-    let Some((disks, mut cluster, leader)) = three().await else { return };
+    let (disks, mut cluster, leader) = three().await;
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let id = cluster.nodes[leader].id(&cluster.http).await;
     cluster.http.put(cluster.nodes[leader].url("/kv/key"), "old").ok().await;
@@ -251,9 +249,9 @@ async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
         "the leader did not transfer the leadership because of its disk"
     );
     assert!(!told.contains(&(200, "old".to_owned())), "{told:?}");
-    assert!(led <= bound(ANOTHER_LEADS, 2), "another node led only after {led:?}");
-    assert!(written <= bound(ANOTHER_LEADS, 2) + ASKS, "the next write succeeded only after {written:?}");
-    assert!(claimed <= bound(ANOTHER_LEADS, 2) + BELIEVES, "the node still claimed to lead after {claimed:?}");
+    assert!(led <= ANOTHER_LEADS, "another node led only after {led:?}");
+    assert!(written <= ANOTHER_LEADS + ASKS, "the next write succeeded only after {written:?}");
+    assert!(claimed <= ANOTHER_LEADS + BELIEVES, "the node still claimed to lead after {claimed:?}");
     cluster.settled().await;
     assert_eq!(cluster.same_everywhere("key").await["key"], b"new");
 }

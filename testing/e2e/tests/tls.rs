@@ -27,6 +27,7 @@ fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();

@@ -8,15 +8,11 @@ use std::time::Duration;
 use muster_e2e::clock::Clock;
 use muster_e2e::disk::Disk;
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::torture::{Plan, run};
 use muster_test_support::history::control::Control;
 
 async fn torture(seed: u64, faults: &[&str], disks: bool) {
-    let Some(_) = needs("root and network namespaces", Net::new(1)) else { return };
-    if disks && needs("/dev/fuse", Disk::mount()).is_none() {
-        return;
-    }
+    Net::new(1).expect("this test needs root and network namespaces");
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     // At least 12 s of faults, plus the time to recover from each.
     let length = Duration::from_secs(12);
@@ -37,45 +33,53 @@ async fn torture(seed: u64, faults: &[&str], disks: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_when_processes_die_or_pause() {
     torture(1, &["kill", "kill-all", "pause", "restart"], false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_in_network_partitions() {
     torture(2, &["alone", "halves", "one-way", "lossy", "gossip-cut"], false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn a_removed_owner_returns_the_data_that_only_it_has() {
     torture(9, &["removed-owner"], false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_when_clocks_are_wrong() {
-    let Some(_) = needs("faketime", Clock::library()) else { return };
+    Clock::library().expect("this test needs faketime");
     torture(7, &["clock-jump", "clock-far", "clock-strobe-all", "clock-drift"], false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_or_changed_by_faulty_cables() {
     torture(7, &["delayed", "overtaken", "corrupted", "falsified"], false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_when_power_fails() {
     torture(4, &["unsynced-lost", "torn-writes", "blackout"], true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn no_write_is_lost_when_disks_fail() {
     torture(5, &["failed-sync", "stalled-disk", "brim-full-disk"], true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_checkers_find_missing_syncs() {
     let had = Net::new(1).and_then(|_| Disk::mount().map_err(|error| error.to_string()));
-    let Some(_) = needs("root, network namespaces and /dev/fuse", had) else { return };
+    had.expect("this test needs root, network namespaces and /dev/fuse");
     // The run ends as soon as the checkers find the defect. The first blackout may come before there are acknowledged
     // writes to lose.
     let length = Duration::from_secs(30);
@@ -98,8 +102,9 @@ async fn the_checkers_find_missing_syncs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn the_checkers_find_deliberate_defects() {
-    let Some(_) = needs("root and network namespaces", Net::new(1)) else { return };
+    Net::new(1).expect("this test needs root and network namespaces");
     for control in [Control::StaleReads, Control::TwiceApplied, Control::TwiceUnsaid, Control::Minority] {
         let length = Duration::from_secs(12);
         let faults = vec!["alone".to_owned()];

@@ -7,7 +7,6 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use muster_e2e::netns::Net;
-use muster_e2e::skip::needs;
 use muster_e2e::wire::{Flip, Flips, Forwarded, Trouble, Wire};
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,9 +16,8 @@ const MS: Duration = Duration::from_millis(1);
 /// Far longer than any step takes.
 const SOON: Duration = Duration::from_secs(30);
 
-/// `None` if this machine does not support it.
-fn net() -> Option<Net> {
-    needs("root and network namespaces", Net::new(2))
+fn net() -> Net {
+    Net::new(2).expect("this test needs root and network namespaces")
 }
 
 /// Runs a function in the network namespace of a machine.
@@ -90,8 +88,9 @@ fn mended(wire: Wire) -> Forwarded {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cable_delays_both_directions_until_it_is_restored() {
-    let Some(net) = net() else { return };
+    let net = net();
     let sockets = Sockets::of(&net);
     let trouble = Trouble { delay: 100 * MS..120 * MS, ..Trouble::default() };
     let wire = Wire::lay(&net, 1, &trouble, 1).unwrap();
@@ -105,8 +104,9 @@ fn a_cable_delays_both_directions_until_it_is_restored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn delayed_datagrams_keep_their_order_unless_overtaking() {
-    let Some(net) = net() else { return };
+    let net = net();
     let sockets = Sockets::of(&net);
     let expected: Vec<_> = (0..150).map(text).collect();
     for overtaking in [false, true] {
@@ -121,8 +121,9 @@ fn delayed_datagrams_keep_their_order_unless_overtaking() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flipped_bits_arrive_only_with_a_valid_checksum() {
-    let Some(net) = net() else { return };
+    let net = net();
     let sockets = Sockets::of(&net);
     let right: BTreeSet<_> = (0..150).map(text).collect();
     for kind in [Flip::Noticed, Flip::Unnoticed] {
@@ -140,8 +141,9 @@ fn flipped_bits_arrive_only_with_a_valid_checksum() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn traffic_of_the_spared_address_is_unchanged() {
-    let Some(net) = net() else { return };
+    let net = net();
     let far = within(&net, 1, {
         let at = SocketAddr::from((net.address(1), 0));
         move || UdpSocket::bind(at)
@@ -162,8 +164,9 @@ fn traffic_of_the_spared_address_is_unchanged() {
 
 /// The kernel sends TCP data in large units without checksums. All of it must leave the cable as complete packets.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_long_stream_passes_the_cable_unchanged() {
-    let Some(net) = net() else { return };
+    let net = net();
     let at = [0, 1].map(|machine| SocketAddr::from((net.address(machine), 0)));
     let listener = within(&net, 0, move || std::net::TcpListener::bind(at[0])).unwrap();
     listener.set_nonblocking(true).unwrap();

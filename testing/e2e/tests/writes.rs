@@ -7,7 +7,6 @@ use muster_api::kv::{DeleteAnswer, Page, PrefixDeleteAnswer, PutAnswer};
 use muster_api::{ErrorCode, Outcome, header};
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::{Answer, raw};
-use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, Plan, binaries, eventually};
 use tokio::task::JoinSet;
 
@@ -130,6 +129,7 @@ fn staleness(answer: &Answer) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn staleness_is_either_proved_or_unknown() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -201,6 +201,7 @@ async fn conditions_decide_which_write_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_counter_kept_by_compare_and_set_counts_every_increment() {
     const EACH: usize = 25;
     let cluster = Cluster::start(3).await;
@@ -264,6 +265,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_prefix_is_listed_and_deleted_in_pages() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -383,10 +385,9 @@ async fn keys_are_used_unchanged_and_bad_requests_are_refused() {
 /// Writes are forwarded to the leader in batches, and the leader combines writes into one log entry. Even with the
 /// largest values, an entry must fit into a message between nodes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs release binaries"]
 async fn many_of_the_largest_values_do_not_block_writes() {
-    if !binaries::are_release() {
-        return not_asked_for("a debug build takes seconds for each of these values; `cargo nextest run --release`");
-    }
+    assert!(binaries::are_release(), "this test needs release binaries in MUSTER_BIN_DIR");
     // A change of the leader would restart the scenario, so avoid it.
     let patient = ["--max-value-size", "16MiB", "--heartbeat", "500ms", "--election-timeout", "10s"];
     let mut cluster = Plan::new(3).args(&patient).start().await;
@@ -407,6 +408,7 @@ async fn many_of_the_largest_values_do_not_block_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn invalid_data_at_the_peer_port_does_no_harm() {
     let mut cluster = Cluster::start(3).await;
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -21,12 +21,8 @@ use std::time::{Duration, Instant};
 
 pub use frame::{Parts, flip};
 use nix::errno::Errno;
-use nix::ifaddrs::getifaddrs;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sched::{CloneFlags, setns};
-use nix::sys::socket::{
-    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, recvfrom, send, socket,
-};
+use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, send};
 pub use passage::{Counts, Flip, Flips, Passage, Trouble};
 
 use crate::netns::{Joint, Net};
@@ -36,6 +32,7 @@ const MAX_FRAME: usize = 66_000;
 /// Interval at which the thread checks whether it must stop.
 const ROUND: Duration = Duration::from_millis(20);
 /// Marks a frame that this end sent, not received (`PACKET_OUTGOING`).
+#[cfg(target_os = "linux")]
 const OUTGOING: u8 = 4;
 
 /// A faulty cable of a machine.
@@ -81,10 +78,7 @@ impl Wire {
         let (tell, told) = mpsc::channel();
         let stopped = Arc::clone(&stop);
         let carrier = thread::spawn(move || {
-            // Network namespaces are set per thread.
-            let ends = setns(namespace, CloneFlags::CLONE_NEWNET)
-                .map_err(io::Error::from)
-                .and_then(|()| Ok([End::open(&ends[0])?, End::open(&ends[1])?]));
+            let ends = End::open(&namespace, &ends[0]).and_then(|near| Ok([near, End::open(&namespace, &ends[1])?]));
             match ends {
                 Ok(ends) => {
                     let _ = tell.send(Ok(()));
@@ -129,7 +123,19 @@ struct End {
 }
 
 impl End {
-    fn open(name: &str) -> io::Result<Self> {
+    #[cfg(not(target_os = "linux"))]
+    fn open(_namespace: &File, _name: &str) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Moves this thread into the namespace, and opens the interface there.
+    #[cfg(target_os = "linux")]
+    fn open(namespace: &File, name: &str) -> io::Result<Self> {
+        use nix::ifaddrs::getifaddrs;
+        use nix::sched::{CloneFlags, setns};
+        use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
+
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
         let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
         let socket = socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll)?;
         let of = |interface: nix::ifaddrs::InterfaceAddress| interface.address?.as_link_addr().copied();
@@ -145,7 +151,9 @@ impl End {
             match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), buffer) {
                 // Skip frames in the other direction, and frames of other interfaces, received before the socket was
                 // bound to this one.
-                Ok((_, Some(at))) if at.ifindex() != self.index || at.pkttype() == OUTGOING => {}
+                Ok((_, Some(at))) if at.ifindex() != self.index => {}
+                #[cfg(target_os = "linux")]
+                Ok((_, Some(at))) if at.pkttype() == OUTGOING => {}
                 Ok((length, _)) => return Some(buffer[..length].to_vec()),
                 Err(Errno::EINTR) => {}
                 // No frame is available, or the interface is temporarily down. Reading has cleared that error.

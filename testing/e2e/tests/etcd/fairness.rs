@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use muster_e2e::cli::muster_reading;
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
-use muster_e2e::skip::needs;
 use muster_e2e::{Cluster, Http, Plan, binaries, eventually, strangers};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status, Stream};
@@ -52,6 +51,7 @@ fn login(password: &str) -> AuthenticateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_large_event_ends_none_of_many_watches() {
     const EACH: usize = 300;
     let cluster = Cluster::start(1).await;
@@ -95,6 +95,7 @@ async fn each_event_of_a_watch_is_a_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn a_compaction_cuts_off_no_read_that_has_begun() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -122,6 +123,7 @@ async fn a_compaction_cuts_off_no_read_that_has_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn abandoned_calls_do_not_close_their_connection() {
     let cluster = Cluster::start(1).await;
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
@@ -144,6 +146,7 @@ async fn abandoned_calls_do_not_close_their_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn calls_without_credentials_leave_room_for_users() {
     let cluster = with_root(1).await;
     let mut streams = Vec::new();
@@ -165,6 +168,7 @@ async fn calls_without_credentials_leave_room_for_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
 async fn wrong_passwords_hold_up_no_other_login() {
     const FAILURES: &str = "muster_auth_failures_total";
     let cluster = with_root(1).await;
@@ -190,8 +194,9 @@ async fn wrong_passwords_hold_up_no_other_login() {
 }
 
 #[tokio::test]
+#[ignore = "needs many open files"]
 async fn few_requests_without_credentials_wait_for_a_leader() {
-    let Some(()) = needs("many open files", strangers::open_files(4_000)) else { return };
+    strangers::open_files(4_000).expect("this test needs many open files");
     let mut cluster = with_root(3).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
@@ -210,6 +215,7 @@ async fn few_requests_without_credentials_wait_for_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn a_health_check_tries_no_password() {
     let cluster = with_root(1).await;
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
@@ -219,6 +225,7 @@ async fn a_health_check_tries_no_password() {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn a_stream_is_refused_after_its_first_request() {
     let cluster = with_root(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -247,6 +254,7 @@ async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn connections_without_credentials_are_closed_first() {
     let mut cluster = Plan::new(1).lay();
     let folder = tempfile::tempdir().unwrap();

@@ -30,6 +30,7 @@ struct Server<'a> {
 struct Observations(Vec<String>);
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_lost_majority_that_outlasts_a_lease() {
     const TTL: i64 = 6;
     let scene = async |servers: &mut [Server<'_>], seen: &mut Observations| {
@@ -72,6 +73,7 @@ async fn a_lost_majority_that_outlasts_a_lease() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_minority_with_the_leader() {
     let scene = async |servers: &mut [Server<'_>], seen: &mut Observations| {
         let (minority, majority) = servers.split_at(2);
@@ -112,6 +114,7 @@ async fn a_minority_with_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_stopping_leader() {
     let scene = async |servers: &mut [Server<'_>], seen: &mut Observations| {
         let stopping = servers[0].client().await;
@@ -153,6 +156,7 @@ async fn a_stopping_leader() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_slow_reader() {
     let scene = async |servers: &mut [Server<'_>], seen: &mut Observations| {
         let slow = servers[0].client().await;

@@ -25,6 +25,7 @@ async fn grant(client: &Client, ttl: i64) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn long_ranges_and_revisions_arrive_whole() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -72,6 +73,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
 
 /// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events. Use a release build.
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
     let count = std::env::var("MUSTER_ETCD_DELETED_MB").map_or(11, |text| text.parse().unwrap());
     let cluster = super::empty(1).await;
@@ -115,6 +117,7 @@ async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn events_are_packed_into_responses_as_in_etcd() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
     for endpoint in [etcd.endpoint(), cluster.endpoint(0)] {
@@ -163,6 +166,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn a_follower_shows_the_writes_that_it_has_answered() {
     let mut cluster = super::empty(3).await;
     let follower = (cluster.leader().await + 1) % 3;
@@ -213,6 +217,7 @@ async fn a_waiter_that_leaves_does_not_block_an_election() {
 }
 
 #[tokio::test]
+#[ignore = "runs before a release"]
 async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     let mut cluster = Cluster::start(3).await;
     let patient = connect(cluster.endpoint(0)).await.unwrap();

@@ -77,7 +77,7 @@ impl fmt::Display for Violation {
 pub type Checker = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All checkers.
-pub const JUDGES: [Checker; 22] = [
+pub const CHECKERS: [Checker; 22] = [
     ("linearizable", linearizable::check),
     ("order", order::check),
     ("cut", cut::check),
@@ -106,5 +106,5 @@ pub const JUDGES: [Checker; 22] = [
 pub fn check(record: &Record) -> Vec<Violation> {
     let by =
         |(checker, of): &Checker| of(record).into_iter().map(|what| Violation { checker, what }).collect::<Vec<_>>();
-    JUDGES.iter().flat_map(by).collect()
+    CHECKERS.iter().flat_map(by).collect()
 }

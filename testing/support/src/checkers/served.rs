@@ -1,6 +1,6 @@
 //! The ring keyspace: one faulty node fails no request through the others.
 //!
-//! This is not among [`JUDGES`](super::JUDGES), because a busy machine may delay an answer too long. Only simulated runs
+//! This is not among [`CHECKERS`](super::CHECKERS), because a busy machine may delay an answer too long. Only simulated runs
 //! treat its findings as violations.
 
 use std::collections::BTreeMap;
