@@ -9,7 +9,6 @@
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
 //! - [`flags`]: the flags.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
-//! - `metrics`: the text format of `/metrics`.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 
 mod api;
@@ -17,7 +16,6 @@ pub mod flags;
 #[cfg(test)]
 mod fuzz;
 pub mod members;
-mod metrics;
 pub mod model;
 pub mod peers;
 pub mod raft;

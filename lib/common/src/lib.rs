@@ -1,8 +1,10 @@
-//! What the node, the registry and the command line share: flags, the log, and files with certificates or checksums.
+//! The shared parts of Muster's programs: flags, the log, metrics, and files with certificates or checksums.
 
 pub mod checksum;
 #[cfg(feature = "program")]
 pub mod flags;
 #[cfg(feature = "program")]
 pub mod logging;
+#[cfg(feature = "metrics")]
+pub mod metrics;
 pub mod tls;

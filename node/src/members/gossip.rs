@@ -7,13 +7,13 @@ use std::sync::Arc;
 use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, StampFile, View};
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_common::metrics::Page;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use super::address::Place;
 use super::context::Context;
 use super::roster::{Card, Roster};
-use crate::metrics::{Kind, Text};
 use crate::model::ClusterVersion;
 
 /// The file in the data dir with the last stamp of this node in gossip.
@@ -143,34 +143,36 @@ fn follow(cluster: &Cluster) -> watch::Receiver<Arc<Roster>> {
 }
 
 /// Adds gossip's counters to `/metrics`.
-pub(crate) fn collect(metrics: &Metrics, into: &mut Text) {
+pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
     let swim = &metrics.swim;
     into.counter("muster_gossip_datagrams_sent_total", "Datagrams sent.", metrics.datagrams_sent);
     into.counter("muster_gossip_datagrams_received_total", "Datagrams received.", metrics.datagrams_received);
     into.counter("muster_gossip_bytes_sent_total", "Bytes sent as datagrams.", metrics.datagram_bytes_sent);
     into.counter("muster_gossip_bytes_received_total", "Bytes received as datagrams.", metrics.datagram_bytes_received);
-    into.family("muster_gossip_dropped_total", Kind::Counter, "Dropped packets and connections, by reason.");
-    for (reason, count) in [
-        ("socket_full", metrics.datagrams_dropped),
-        ("socket_error", metrics.datagram_errors),
-        ("malformed", swim.malformed),
-        ("damaged", swim.damaged + metrics.streams_damaged),
-        ("other_cluster", swim.foreign_cluster + metrics.refused_other_cluster),
-        ("unsealed", swim.unsealed + metrics.streams_unsealed),
-        ("unknown_key", swim.unknown_keys + metrics.streams_unknown_key),
-        ("bad_seal", swim.bad_seals + metrics.streams_bad_seal),
-        ("replayed", swim.replayed),
-        ("absurd_stamp", swim.absurd_stamps),
-        ("not_for_us", swim.not_for_us),
-        ("too_many_members", swim.members_refused),
-        ("overloaded", swim.overloaded + metrics.refused_busy),
-        ("crowded_out", metrics.connections_crowded_out),
-        ("late_preface", metrics.prefaces_late),
-        ("malformed_preface", metrics.prefaces_malformed),
-        ("version", metrics.refused_version),
-    ] {
-        into.sample("muster_gossip_dropped_total", &[("reason", reason)], count);
-    }
+    into.counters(
+        "muster_gossip_dropped_total",
+        "Dropped packets and connections, by reason.",
+        "reason",
+        [
+            ("socket_full", metrics.datagrams_dropped),
+            ("socket_error", metrics.datagram_errors),
+            ("malformed", swim.malformed),
+            ("damaged", swim.damaged + metrics.streams_damaged),
+            ("other_cluster", swim.foreign_cluster + metrics.refused_other_cluster),
+            ("unsealed", swim.unsealed + metrics.streams_unsealed),
+            ("unknown_key", swim.unknown_keys + metrics.streams_unknown_key),
+            ("bad_seal", swim.bad_seals + metrics.streams_bad_seal),
+            ("replayed", swim.replayed),
+            ("absurd_stamp", swim.absurd_stamps),
+            ("not_for_us", swim.not_for_us),
+            ("too_many_members", swim.members_refused),
+            ("overloaded", swim.overloaded + metrics.refused_busy),
+            ("crowded_out", metrics.connections_crowded_out),
+            ("late_preface", metrics.prefaces_late),
+            ("malformed_preface", metrics.prefaces_malformed),
+            ("version", metrics.refused_version),
+        ],
+    );
     into.counter("muster_gossip_drifted_stamps_total", "Stamps beyond the drift bound.", swim.drifted_stamps);
     into.counter("muster_gossip_exchanges_dialled_total", "Full exchanges begun here.", metrics.exchanges_dialled);
     into.counter("muster_gossip_exchanges_failed_total", "Full exchanges that failed.", metrics.exchanges_failed);
@@ -180,23 +182,23 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Text) {
         "Bytes of exchanges received.",
         metrics.exchange_bytes_received,
     );
-    into.family("muster_gossip_probes_total", Kind::Counter, "Finished probes, by the way the first answer came.");
-    for (result, count) in [
-        ("direct", swim.probes_direct),
-        ("indirect", swim.probes_indirect),
-        ("stream", swim.probes_stream),
-        ("failed", swim.probes_failed),
-    ] {
-        into.sample("muster_gossip_probes_total", &[("result", result)], count);
-    }
-    into.family(
-        "muster_gossip_nacks_total",
-        Kind::Counter,
-        "Reports of relays that got no answer: received, missed, sent.",
+    into.counters(
+        "muster_gossip_probes_total",
+        "Finished probes, by the way the first answer came.",
+        "result",
+        [
+            ("direct", swim.probes_direct),
+            ("indirect", swim.probes_indirect),
+            ("stream", swim.probes_stream),
+            ("failed", swim.probes_failed),
+        ],
     );
-    for (what, count) in [("received", swim.nacks_received), ("missed", swim.nacks_missed), ("sent", swim.nacks_sent)] {
-        into.sample("muster_gossip_nacks_total", &[("what", what)], count);
-    }
+    into.counters(
+        "muster_gossip_nacks_total",
+        "Reports of relays that got no answer: received, missed, sent.",
+        "what",
+        [("received", swim.nacks_received), ("missed", swim.nacks_missed), ("sent", swim.nacks_sent)],
+    );
     into.counter("muster_gossip_late_timers_total", "Probe periods that began late on this node.", swim.timers_late);
     into.counter("muster_peer_streams_accepted_total", "Accepted connections of peers.", metrics.streams_accepted);
     into.counter("muster_peer_bytes_sent_total", "Bytes sent over connections to peers.", metrics.stream_bytes_sent);
@@ -207,19 +209,21 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Text) {
     );
 }
 
-/// Adds gossip's current figures.
-pub(crate) fn collect_report(report: &Report, into: &mut Text) {
+/// Adds gossip's current metrics.
+pub(crate) fn collect_report(report: &Report, into: &mut Page) {
     into.gauge("muster_gossip_health", "Health score of this node; 0 is healthy.", report.health);
-    into.family("muster_gossip_queue", Kind::Gauge, "Queued and unfinished work, by kind.");
-    for (queue, length) in [
-        ("news", report.news_queued),
-        ("broadcasts", report.broadcasts_queued),
-        ("relays", report.relays),
-        ("exchanges", report.exchanges),
-        ("timers", report.timers),
-    ] {
-        into.sample("muster_gossip_queue", &[("queue", queue)], length);
-    }
+    into.gauges(
+        "muster_gossip_queue",
+        "Queued and unfinished work, by kind.",
+        "queue",
+        [
+            ("news", report.news_queued),
+            ("broadcasts", report.broadcasts_queued),
+            ("relays", report.relays),
+            ("exchanges", report.exchanges),
+            ("timers", report.timers),
+        ],
+    );
     into.gauge("muster_gossip_loss_ratio", "Share of datagrams lost lately, as probes see it.", report.loss);
     into.gauge(
         "muster_gossip_ping_chance",
@@ -231,39 +235,23 @@ pub(crate) fn collect_report(report: &Report, into: &mut Text) {
         "Estimated time until all members know of a change.",
         report.all_know.as_secs_f64(),
     );
-    let name = "muster_gossip_round_trip_seconds";
-    into.family(name, Kind::Histogram, "Round trips of direct probes.");
-    let bucket = format!("{name}_bucket");
-    let mut count = 0;
-    for (bound, within) in &report.round_trips.buckets {
-        count += within;
-        into.sample(&bucket, &[("le", &bound.as_secs_f64().to_string())], count);
-    }
-    count += report.round_trips.beyond;
-    into.sample(&bucket, &[("le", "+Inf")], count);
-    into.sample(&format!("{name}_sum"), &[], report.round_trips.sum.as_secs_f64());
-    into.sample(&format!("{name}_count"), &[], count);
+    let swim::Histogram { buckets, beyond, sum } = &report.round_trips;
+    into.histogram("muster_gossip_round_trip_seconds", "Round trips of direct probes.", buckets, *beyond, *sum);
     collect_accusations(report, into);
 }
 
 /// Adds the suspicions between pairs of members. The older pairs share one sample without names, so that sums only
 /// grow.
-fn collect_accusations(report: &Report, into: &mut Text) {
-    let lines = || {
-        let named = report.accusations.iter().map(|line| (line.by.to_string(), line.of.to_string(), line.verdicts));
-        named.chain([(String::new(), String::new(), report.other_accusations)])
+fn collect_accusations(report: &Report, into: &mut Page) {
+    let mut add = |name, help, count: fn(swim::Verdicts) -> u64| {
+        let named =
+            report.accusations.iter().map(|pair| ([pair.by.to_string(), pair.of.to_string()], count(pair.verdicts)));
+        let older = ([String::new(), String::new()], count(report.other_accusations));
+        into.counters_by(name, help, ["by", "of"], named.chain([older]));
     };
-    for (name, help, read) in [
-        ("muster_gossip_accusations_total", "Times that one member suspected another.", 0),
-        ("muster_gossip_refutations_total", "Suspicions that the suspected member refuted.", 1),
-        ("muster_gossip_convictions_total", "Suspicions after which the member failed or left.", 2),
-    ] {
-        into.family(name, Kind::Counter, help);
-        for (by, of, verdicts) in lines() {
-            let count = [verdicts.accused, verdicts.refuted, verdicts.upheld][read];
-            into.sample(name, &[("by", &by), ("of", &of)], count);
-        }
-    }
+    add("muster_gossip_accusations_total", "Times that one member suspected another.", |all| all.accused);
+    add("muster_gossip_refutations_total", "Suspicions that the suspected member refuted.", |all| all.refuted);
+    add("muster_gossip_convictions_total", "Suspicions after which the member failed or left.", |all| all.upheld);
 }
 
 #[cfg(test)]
@@ -300,9 +288,9 @@ mod tests {
             accusations: vec![Accusations { by: Uuid::from_u128(1), of: Uuid::from_u128(2), verdicts }],
             other_accusations: Verdicts::default(),
         };
-        let mut text = Text::default();
-        collect_report(&report, &mut text);
-        let page = text.into_string();
+        let mut page = Page::default();
+        collect_report(&report, &mut page);
+        let page = page.encode();
         for line in [
             "muster_gossip_health 2",
             "muster_gossip_queue{queue=\"news\"} 5",

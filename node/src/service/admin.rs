@@ -1,5 +1,5 @@
-//! The service behind `/cluster`, `/readyz` and `/metrics`. It combines the members that gossip knows with the replicas
-//! that replication knows, and passes changes to the leader.
+//! The service behind `/cluster` and `/readyz`. It combines the members that gossip knows with the replicas that
+//! replication knows, and passes changes to the leader.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
@@ -20,7 +20,6 @@ use uuid::Uuid;
 
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
-use crate::metrics::{Kind, Text};
 use crate::model::{Author, ReadError, Rejection, WriteError, settings};
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
 use crate::service::backup;
@@ -505,98 +504,6 @@ impl Admin {
     /// How many more voters may fail before writes stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
         u32::try_from(self.view.failures_tolerated()).unwrap_or(u32::MAX)
-    }
-
-    /// Adds the figures of replication, gossip and disk to `/metrics`.
-    pub(crate) async fn collect(&self, into: &mut Text) {
-        let figures = self.view.figures();
-        let leads = figures.role == Some(EngineRole::Leader);
-        into.gauge("muster_raft_term", "The term.", figures.term);
-        into.gauge("muster_raft_leader", "Whether this node leads.", u8::from(leads));
-        let has_leader = u8::from(self.view.leader().is_some());
-        into.gauge("muster_has_leader", "Whether this node hears a leader, or leads a majority.", has_leader);
-        into.gauge("muster_raft_last_log_index", "Last entry in the log.", figures.last_log_index);
-        into.gauge("muster_raft_committed_index", "Last committed entry.", figures.committed_index);
-        into.gauge("muster_raft_applied_index", "Last entry applied here.", figures.applied_index);
-        into.gauge("muster_raft_snapshot_index", "Last entry that the last snapshot covers.", figures.snapshot_index);
-        into.gauge(
-            "muster_raft_purged_index",
-            "Last entry that the log holds no more: a replica that lacks it is sent a snapshot.",
-            figures.purged_index,
-        );
-        into.gauge(
-            "muster_cluster_version",
-            "Cluster version: 1 once all nodes run release 3.4.",
-            self.view.version().0,
-        );
-        into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
-        let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());
-        into.gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
-        into.gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watches());
-        into.gauge(
-            "muster_leases",
-            "Leases, including those of keys with a TTL.",
-            self.storage.state().lessor().count(),
-        );
-        into.gauge("muster_sessions", "Retry sessions of clients and nodes.", self.storage.state().sessions());
-        into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
-        into.family("muster_replica_lag_entries", Kind::Gauge, "Entries a replica is behind; on the leader.");
-        for (id, matched) in self.view.matched() {
-            let lag = figures.last_log_index.saturating_sub(matched.unwrap_or(0));
-            into.sample("muster_replica_lag_entries", &[("member", &id.to_string())], lag);
-        }
-        let status = self.storage.status();
-        let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
-        into.gauge("muster_disk_log_bytes", "Bytes that the log takes.", log_bytes);
-        into.gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
-        into.gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
-        into.gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
-        into.family("muster_disk_written_bytes_total", Kind::Counter, "Bytes written to the disk.");
-        for (part, bytes) in [("log", status.log_written), ("state", status.state_written)] {
-            into.sample("muster_disk_written_bytes_total", &[("part", part)], bytes);
-        }
-        into.counter("muster_applied_bytes_total", "Bytes of keys and values that clients wrote.", applied_bytes);
-        into.gauge(
-            "muster_disk_full",
-            "Whether new values are refused because the disk is full.",
-            u8::from(disk.is_full()),
-        );
-        into.gauge(
-            "muster_disk_stalled_seconds",
-            "How long the disk has not answered; 0: it answers.",
-            disk.stalled().map_or(0.0, |since| since.as_secs_f64()),
-        );
-        into.family("muster_disk_sync_seconds", Kind::Gauge, "Percentiles of the last log syncs.");
-        for (quantile, sync) in [("0.5", sync_p50), ("0.99", sync_p99)] {
-            into.sample("muster_disk_sync_seconds", &[("quantile", quantile)], sync.as_secs_f64());
-        }
-        self.collect_gossip(into).await;
-    }
-
-    async fn collect_gossip(&self, into: &mut Text) {
-        into.family(
-            "muster_members",
-            Kind::Gauge,
-            "Members as gossip sees them; a voter that it knows no more has failed.",
-        );
-        let roster = self.roster.borrow().clone();
-        let forgotten = self.view.forgotten().len();
-        for (state, label) in [
-            (swim::MemberState::Alive, "alive"),
-            (swim::MemberState::Suspect, "suspect"),
-            (swim::MemberState::Failed, "failed"),
-            (swim::MemberState::Left, "left"),
-        ] {
-            let known = roster.members.values().filter(|entry| entry.state == state).count();
-            let count = if state == swim::MemberState::Failed { known + forgotten } else { known };
-            into.sample("muster_members", &[("state", label)], count);
-        }
-        if let Ok(metrics) = self.gossip.metrics().await {
-            crate::members::gossip::collect(&metrics, into);
-        }
-        if let Ok(report) = self.gossip.report().await {
-            crate::members::gossip::collect_report(&report, into);
-        }
     }
 }
 

@@ -4,5 +4,6 @@ pub(crate) mod admin;
 pub(crate) mod backup;
 pub mod kv;
 pub mod lock;
+mod metrics;
 pub(crate) mod ring;
 pub mod watch;

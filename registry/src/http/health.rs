@@ -1,12 +1,10 @@
 //! `/livez`, `/readyz` and `/metrics`.
-//!
-//! The metrics are written without a library, since they are a few numbers that the registry knows anyway.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 use actix_web::{HttpResponse, web};
 use muster_api::health::{Check, Health};
+use muster_common::metrics::{CONTENT_TYPE, Page};
 
 use super::NoQuery;
 use crate::registry::Registry;
@@ -43,25 +41,14 @@ pub(super) async fn readyz(registry: web::Data<Registry>, _: web::Query<NoQuery>
 pub(super) async fn metrics(registry: web::Data<Registry>, _: web::Query<NoQuery>) -> HttpResponse {
     let report = registry.report();
     let counters = report.counters;
-    let lines: [(&str, &str, &str, u64); 8] = [
-        ("muster_registry_nodes", "gauge", "Nodes registered now.", report.nodes as u64),
-        ("muster_registry_foundings", "gauge", "Clusters whose founding is recorded.", report.foundings as u64),
-        ("muster_registry_conflicts", "gauge", "Cluster names with more than one id.", report.conflicts.len() as u64),
-        ("muster_registry_registered_total", "counter", "Nodes that were not known before.", counters.registered),
-        ("muster_registry_renewed_total", "counter", "Leases renewed.", counters.renewed),
-        ("muster_registry_lapsed_total", "counter", "Nodes forgotten after their lease.", counters.lapsed),
-        (
-            "muster_registry_deregistered_total",
-            "counter",
-            "Nodes forgotten at their own request.",
-            counters.deregistered,
-        ),
-        ("muster_registry_founded_total", "counter", "Foundings recorded since the start.", counters.founded),
-    ];
-    let mut text = String::new();
-    for (name, kind, help, value) in lines {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
-    }
-    HttpResponse::Ok().content_type("text/plain; version=0.0.4; charset=utf-8").body(text)
+    let mut page = Page::default();
+    page.gauge("muster_registry_nodes", "Nodes registered now.", report.nodes);
+    page.gauge("muster_registry_foundings", "Clusters whose founding is recorded.", report.foundings);
+    page.gauge("muster_registry_conflicts", "Cluster names with more than one id.", report.conflicts.len());
+    page.counter("muster_registry_registered_total", "Nodes that were not known before.", counters.registered);
+    page.counter("muster_registry_renewed_total", "Leases renewed.", counters.renewed);
+    page.counter("muster_registry_lapsed_total", "Nodes forgotten after their lease.", counters.lapsed);
+    page.counter("muster_registry_deregistered_total", "Nodes forgotten at their own request.", counters.deregistered);
+    page.counter("muster_registry_founded_total", "Foundings recorded since the start.", counters.founded);
+    HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode())
 }

@@ -32,6 +32,7 @@ pub(super) use codec::Codec;
 pub(super) use error::unknown_method;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use muster_common::metrics::{Latencies, Page};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
 use muster_listener::{Budget, Parts, Peer};
@@ -41,7 +42,6 @@ use uuid::Uuid;
 
 use super::AppState;
 use super::gate::{Caller, Level};
-use crate::metrics::{Kind, Text, Times};
 use crate::model::Freshness;
 
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
@@ -66,7 +66,7 @@ pub(super) struct Etcd {
     counts: Arc<range::Counts>,
     health_watches: Budget,
     /// For each method, its calls by code, and their times.
-    calls: Vec<([AtomicU64; Code::ALL.len()], Times)>,
+    calls: Vec<([AtomicU64; Code::ALL.len()], Latencies)>,
 }
 
 /// The metadata of a call, as a transport has read it.
@@ -159,7 +159,7 @@ pub(super) async fn answer<R>(
     let reply = admit(app, head, read).await;
     let ((codes, times), took) = (&app.etcd.calls[method as usize], came.elapsed());
     codes[reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok) as usize].fetch_add(1, Ordering::Relaxed);
-    times.add(took);
+    times.observe(took);
     if matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn) {
         app.activity.answered(method == Method::Range, took);
     }
@@ -387,24 +387,27 @@ impl Etcd {
         }
     }
 
-    /// Adds its figures to `/metrics`.
-    pub(super) fn write(&self, into: &mut Text) {
-        let name = "muster_etcd_requests_total";
-        into.family(
-            name,
-            Kind::Counter,
-            "Calls of etcd's API by method and gRPC code. A stream counts when it begins.",
-        );
-        for (method, (codes, _)) in Method::ALL.iter().zip(&self.calls) {
+    /// Adds its calls to `/metrics`.
+    pub(super) fn collect(&self, into: &mut Page) {
+        let methods = || Method::ALL.iter().map(|method| method.name()).zip(&self.calls);
+        let mut calls = Vec::new();
+        for (method, (codes, _)) in methods() {
             let counts = Code::ALL.iter().zip(codes.iter().map(|count| count.load(Ordering::Relaxed)));
             for (code, count) in counts.filter(|(_, count)| *count > 0) {
-                into.sample(name, &[("method", method.name()), ("code", &format!("{code:?}"))], count);
+                calls.push(([method.to_owned(), format!("{code:?}")], count));
             }
         }
-        let name = "muster_etcd_request_seconds";
-        into.family(name, Kind::Histogram, "Time from a request of etcd's API to its first response, by method.");
-        for (method, (_, times)) in Method::ALL.iter().zip(&self.calls) {
-            times.write(name, ("method", method.name()), into);
-        }
+        into.counters_by(
+            "muster_etcd_requests_total",
+            "Calls of etcd's API by method and gRPC code. A stream counts when it begins.",
+            ["method", "code"],
+            calls,
+        );
+        into.latencies(
+            "muster_etcd_request_seconds",
+            "Time from a request of etcd's API to its first response, by method.",
+            "method",
+            methods().map(|(method, (_, times))| (method, times)),
+        );
     }
 }

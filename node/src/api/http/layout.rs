@@ -10,6 +10,7 @@ use muster_api::Key;
 use muster_api::error::ErrorCode;
 use muster_api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
 use muster_api::users::{Access, Space};
+use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{Layout, NodeNumber, Record};
 
@@ -17,7 +18,6 @@ use super::error::ApiError;
 use super::query::{Query, bad};
 use super::{answer, caller, cluster};
 use crate::api::AppState;
-use crate::metrics::Text;
 use crate::model::Keys;
 use crate::service::ring::RingError;
 
@@ -170,7 +170,7 @@ fn why_kept(layout: &Layout, ring: &Ring) -> String {
 }
 
 /// Adds the ring to `/metrics`, if there is one.
-pub(super) async fn collect(app: &AppState, into: &mut Text) {
+pub(super) async fn collect(app: &AppState, into: &mut Page) {
     app.ring.collect(into);
     let Ok(ring) = overview(app).await else { return };
     let own = ring.nodes.iter().find(|node| node.id == app.admin.view.me());

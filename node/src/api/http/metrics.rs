@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, MessageBody};
-use actix_web::http::header::{self, HeaderValue};
+use muster_common::metrics::{CONTENT_TYPE, Latencies, Page};
 
 use super::{ROUTES, Route, Verb, layout};
 use crate::api::AppState;
-use crate::metrics::{Kind, Text, Times, process};
 
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 /// One for each route, and one for paths that do not exist.
 const SERIES: usize = ROUTES.len() + 1;
 
-/// Counts responses. The label values are fixed, so a few arrays of atomics suffice.
+/// Counts responses. The label values are fixed, so a request finds its counters without a hash table.
 #[derive(Debug)]
 pub(in crate::api) struct Metrics {
     series: [Series; SERIES],
@@ -27,7 +25,7 @@ pub(in crate::api) struct Metrics {
 #[derive(Debug, Default)]
 struct Series {
     answered: [[AtomicU64; CLASSES.len()]; Verb::ALL.len()],
-    took: Times,
+    took: Latencies,
 }
 
 impl Metrics {
@@ -44,7 +42,7 @@ impl Metrics {
         let series = &self.series[route.map_or(SERIES - 1, |route| route as usize)];
         let class = usize::from(response.status().as_u16() / 100).clamp(1, CLASSES.len()) - 1;
         series.answered[verb as usize][class].fetch_add(1, Ordering::Relaxed);
-        series.took.add(took);
+        series.took.observe(took);
         if let BodySize::Sized(bytes) = response.body().size() {
             self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
@@ -55,23 +53,31 @@ impl Metrics {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn write(&self, into: &mut Text) {
+    fn collect(&self, into: &mut Page) {
         let routes = || ROUTES.iter().map(|(_, path, _)| *path).chain(["other"]).zip(&self.series);
-        let name = "muster_http_requests_total";
-        into.family(name, Kind::Counter, "Responses by route, method and status class.");
+        let mut responses = Vec::new();
         for (route, series) in routes() {
             for (verb, classes) in Verb::ALL.iter().zip(&series.answered) {
                 for (class, count) in CLASSES.iter().zip(classes) {
                     let count = count.load(Ordering::Relaxed);
                     if count > 0 {
-                        into.sample(name, &[("route", route), ("method", verb.name()), ("status", class)], count);
+                        responses.push(([route, verb.name(), class], count));
                     }
                 }
             }
         }
-        let name = "muster_http_request_seconds";
-        into.family(name, Kind::Histogram, "Time from the head of a request to its response, by route.");
-        routes().for_each(|(route, series)| series.took.write(name, ("route", route), into));
+        into.counters_by(
+            "muster_http_requests_total",
+            "Responses by route, method and status class.",
+            ["route", "method", "status"],
+            responses,
+        );
+        into.latencies(
+            "muster_http_request_seconds",
+            "Time from the head of a request to its response, by route.",
+            "route",
+            routes().map(|(route, series)| (route, &series.took)),
+        );
         let received = self.received_bytes.load(Ordering::Relaxed);
         into.counter("muster_http_received_bytes_total", "Bytes of request bodies received.", received);
         let sent = self.sent_bytes.load(Ordering::Relaxed);
@@ -81,26 +87,26 @@ impl Metrics {
 
 /// `GET /metrics`.
 pub(super) async fn get(app: &AppState) -> HttpResponse {
-    let mut text = Text::default();
-    text.family("muster_build_info", Kind::Gauge, "Always 1. The label is the version of this node.");
-    text.sample("muster_build_info", &[("version", env!("CARGO_PKG_VERSION"))], 1);
-    app.metrics.write(&mut text);
+    let mut page = Page::default();
+    let version = [(env!("CARGO_PKG_VERSION"), 1)];
+    page.gauges("muster_build_info", "Always 1. The label is the version of this node.", "version", version);
+    app.metrics.collect(&mut page);
     let in_flight = app.admission.in_flight();
-    text.gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
+    page.gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
     let waiting = app.admission.waiting();
-    text.gauge("muster_http_waiting", "Reads that wait for a revision. They do not count as in flight.", waiting);
+    page.gauge("muster_http_waiting", "Reads that wait for a revision. They do not count as in flight.", waiting);
     let answers = app.outgoing.budget().used() + app.events.budget().used();
-    text.gauge(
+    page.gauge(
         "muster_http_answer_bytes",
         "Bytes of long responses and events that clients have not read yet.",
         answers,
     );
     let bodies = app.admission.body_bytes();
-    text.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
-    app.etcd.write(&mut text);
-    text.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
-    process(&mut text);
-    app.admin.collect(&mut text).await;
-    layout::collect(app, &mut text).await;
-    HttpResponse::Ok().insert_header((header::CONTENT_TYPE, TEXT)).body(text.into_string())
+    page.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
+    app.etcd.collect(&mut page);
+    page.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
+    page.process();
+    app.admin.collect(&mut page).await;
+    layout::collect(app, &mut page).await;
+    HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode())
 }

@@ -13,8 +13,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-use super::figures::Figures;
 use super::hints::Hints;
+use super::metrics::RingMetrics;
 use super::planner::Planner;
 use super::running::{Prepared, Running};
 use super::shared::RingShared;
@@ -33,7 +33,7 @@ pub(super) struct Coordinator {
     planner: Arc<Planner>,
     /// Tells the repairer about writes that an owner has missed.
     hints: Arc<Hints>,
-    figures: Arc<Figures>,
+    metrics: Arc<RingMetrics>,
     /// Runs the tasks that wait for late replies, so that these wake no HTTP thread.
     runtime: Handle,
 }
@@ -43,15 +43,15 @@ impl Coordinator {
         shared: Arc<RingShared>,
         planner: Arc<Planner>,
         hints: Arc<Hints>,
-        figures: Arc<Figures>,
+        metrics: Arc<RingMetrics>,
     ) -> Self {
-        Self { shared, planner, hints, figures, runtime: Handle::current() }
+        Self { shared, planner, hints, metrics, runtime: Handle::current() }
     }
 
     /// Reads or writes a key. The first request of a cluster creates the ring.
     pub(super) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
         let result = self.ask_owners(request).await;
-        self.figures.answered(&result);
+        self.metrics.answered(&result);
         result
     }
 
@@ -115,7 +115,7 @@ impl Coordinator {
         if owner == self.shared.me {
             return self.coordinate(request, this_try).await;
         }
-        self.figures.forwarded();
+        self.metrics.forwarded();
         let is_write = request.change.is_some();
         let timeout = request.timeout;
         // The rest of the time is for the answer, so that a refusal does not become an unknown outcome.

@@ -19,10 +19,10 @@
 
 mod actors;
 mod coordinator;
-mod figures;
 mod hints;
 mod layouts;
 mod list;
+mod metrics;
 mod mover;
 mod planner;
 mod repairer;

@@ -22,8 +22,8 @@ use tokio::time::sleep;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::figures::Figures;
 use super::hints::Hints;
+use super::metrics::RingMetrics;
 use super::mover::Mover;
 use super::shared::RingShared;
 use super::throttle::{MIN_COST, cost};
@@ -49,12 +49,12 @@ pub(super) struct Repairer {
     mover: Arc<Mover>,
     hints: Arc<Hints>,
     settled: AtomicU64,
-    figures: Arc<Figures>,
+    metrics: Arc<RingMetrics>,
 }
 
 impl Repairer {
-    pub(super) fn new(shared: Arc<RingShared>, mover: Arc<Mover>, figures: Arc<Figures>) -> Self {
-        Self { shared, mover, hints: Arc::default(), settled: AtomicU64::new(0), figures }
+    pub(super) fn new(shared: Arc<RingShared>, mover: Arc<Mover>, metrics: Arc<RingMetrics>) -> Self {
+        Self { shared, mover, hints: Arc::default(), settled: AtomicU64::new(0), metrics }
     }
 
     /// The coordinator notes missed writes here.
@@ -101,7 +101,7 @@ impl Repairer {
             self.send_missed(*peer).await;
             let compared = Comparison {
                 shared: &self.shared,
-                figures: &self.figures,
+                metrics: &self.metrics,
                 store: &store,
                 layout: &layout,
                 me,
@@ -143,7 +143,7 @@ impl Repairer {
                 }
                 let is_done = self.shared.send_record(owner, &self.shared.layouts.ring_key(&key)).await;
                 if is_done {
-                    self.figures.exchanged()
+                    self.metrics.exchanged()
                 } else {
                     self.hints.note(owner, &key)
                 }
@@ -187,7 +187,7 @@ impl Repairer {
         let compared = self.settled();
         RingAnswer::RepairStatus {
             keys: self.shared.replica.records(),
-            repaired: self.figures.repaired(),
+            repaired: self.metrics.repaired(),
             hints: self.hints.count(),
             compared_ms: (compared > 0).then(|| milliseconds(clock().saturating_sub(compared))),
         }
@@ -197,7 +197,7 @@ impl Repairer {
 /// A comparison with one other owner.
 struct Comparison<'a> {
     shared: &'a RingShared,
-    figures: &'a Figures,
+    metrics: &'a RingMetrics,
     store: &'a Arc<RingStore>,
     layout: &'a Layout,
     me: NodeNumber,
@@ -294,7 +294,7 @@ impl Comparison<'_> {
         };
         let is_done = theirs == merged || self.shared.send_record(self.peer, key).await;
         if is_done {
-            self.figures.exchanged();
+            self.metrics.exchanged();
         }
         Ok(Exchanged { is_done: is_done && !is_old(&merged), is_news: merged != before })
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_api::ring::Repair;
 use muster_cluster::world;
+use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use tokio::sync::watch;
@@ -15,9 +16,9 @@ use uuid::Uuid;
 
 use super::CALL_TIMEOUT;
 use super::coordinator::Coordinator;
-use super::figures::Figures;
 use super::layouts::Layouts;
 use super::list::{self, Keys};
+use super::metrics::RingMetrics;
 use super::mover::Mover;
 use super::planner::Planner;
 use super::repairer::Repairer;
@@ -27,7 +28,6 @@ use super::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
 use crate::flags::Flags;
 use crate::members::roster::Roster;
-use crate::metrics::Text;
 use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, Peers, rpc};
 use crate::raft::ClusterView;
@@ -45,7 +45,7 @@ pub(crate) struct Ring {
     repairer: Arc<Repairer>,
     mover: Arc<Mover>,
     planner: Arc<Planner>,
-    figures: Arc<Figures>,
+    metrics: Arc<RingMetrics>,
 }
 
 impl std::fmt::Debug for Ring {
@@ -83,12 +83,12 @@ impl Ring {
             replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone())),
             throttle: Throttle::new(flags.ring_rate.0),
         });
-        let figures = Arc::new(Figures::default());
+        let metrics = Arc::new(RingMetrics::default());
         let mover = Arc::new(Mover::new(shared.clone()));
-        let repairer = Arc::new(Repairer::new(shared.clone(), mover.clone(), figures.clone()));
+        let repairer = Arc::new(Repairer::new(shared.clone(), mover.clone(), metrics.clone()));
         let planner =
             Arc::new(Planner::new(shared.clone(), keyspace, storage.clone(), mover.clone(), repairer.clone()));
-        let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), figures.clone());
+        let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone());
         let tasks = [
             tokio::spawn(layouts.follow(storage, used)),
             tokio::spawn(mover.clone().run()),
@@ -96,7 +96,7 @@ impl Ring {
             tokio::spawn(repairer.clone().run()),
             tokio::spawn(repairer.clone().deliver_hints()),
         ];
-        let ring = Arc::new(Self { shared, coordinator, repairer, mover, planner, figures });
+        let ring = Arc::new(Self { shared, coordinator, repairer, mover, planner, metrics });
         RunningRing { ring, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
@@ -202,7 +202,7 @@ impl Ring {
     }
 
     /// Adds the counters to `/metrics`.
-    pub(crate) fn collect(&self, into: &mut Text) {
-        self.figures.collect(self.shared.replica.records(), into);
+    pub(crate) fn collect(&self, into: &mut Page) {
+        self.metrics.collect(self.shared.replica.records(), into);
     }
 }

@@ -2,21 +2,22 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use muster_common::metrics::Page;
+
 use super::wire::{Found, RingError};
-use crate::metrics::{Kind, Text};
 
 /// The outcomes of requests: `ok`, or the code of the error that the client receives.
 const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not_ready", "internal"];
 
 /// Counts requests and repairs.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct RingMetrics {
     outcomes: [AtomicU64; OUTCOMES.len()],
     forwarded: AtomicU64,
     exchanged: AtomicU64,
 }
 
-impl Figures {
+impl RingMetrics {
     /// Counts a client's request that has ended.
     pub(super) fn answered(&self, result: &Result<Found, RingError>) {
         let outcome = match result {
@@ -46,12 +47,14 @@ impl Figures {
     }
 
     /// Adds the counters to `/metrics`.
-    pub(super) fn collect(&self, records: Option<u64>, into: &mut Text) {
-        let name = "muster_ring_requests_total";
-        into.family(name, Kind::Counter, "Reads and writes of the ring that clients sent to this node, by outcome.");
-        for (outcome, count) in OUTCOMES.iter().zip(&self.outcomes) {
-            into.sample(name, &[("outcome", outcome)], count.load(Ordering::Relaxed));
-        }
+    pub(super) fn collect(&self, records: Option<u64>, into: &mut Page) {
+        let counts = self.outcomes.iter().map(|count| count.load(Ordering::Relaxed));
+        into.counters(
+            "muster_ring_requests_total",
+            "Reads and writes of the ring that clients sent to this node, by outcome.",
+            "outcome",
+            OUTCOMES.into_iter().zip(counts),
+        );
         into.counter(
             "muster_ring_forwarded_requests_total",
             "Reads and writes of the ring that this node forwarded to an owner. Each attempt counts.",

@@ -1,0 +1,109 @@
+//! The metrics of replication, the log keyspace, the disk and gossip.
+
+use muster_cluster::swim::MemberState;
+use muster_common::metrics::Page;
+
+use super::admin::Admin;
+use crate::members::gossip;
+use crate::raft::EngineRole;
+use crate::storage::StorageStatus;
+
+impl Admin {
+    /// Adds the metrics to `/metrics`.
+    pub(crate) async fn collect(&self, into: &mut Page) {
+        self.collect_replication(into);
+        self.collect_keyspace(into);
+        self.collect_disk(into);
+        self.collect_gossip(into).await;
+    }
+
+    fn collect_replication(&self, into: &mut Page) {
+        let raft = self.view.figures();
+        let leads = raft.role == Some(EngineRole::Leader);
+        into.gauge("muster_raft_term", "The term.", raft.term);
+        into.gauge("muster_raft_leader", "Whether this node leads.", u32::from(leads));
+        let has_leader = u32::from(self.view.leader().is_some());
+        into.gauge("muster_has_leader", "Whether this node hears a leader, or leads a majority.", has_leader);
+        into.gauge("muster_raft_last_log_index", "Last entry in the log.", raft.last_log_index);
+        into.gauge("muster_raft_committed_index", "Last committed entry.", raft.committed_index);
+        into.gauge("muster_raft_applied_index", "Last entry applied here.", raft.applied_index);
+        into.gauge("muster_raft_snapshot_index", "Last entry that the last snapshot covers.", raft.snapshot_index);
+        into.gauge(
+            "muster_raft_purged_index",
+            "Last entry that the log holds no more: a replica that lacks it is sent a snapshot.",
+            raft.purged_index,
+        );
+        into.gauge(
+            "muster_cluster_version",
+            "Cluster version: 1 once all nodes run release 3.4.",
+            u32::from(self.view.version().0),
+        );
+        into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
+        let lag = |matched: Option<u64>| raft.last_log_index.saturating_sub(matched.unwrap_or(0));
+        let lags = self.view.matched().into_iter().map(|(id, matched)| (id, lag(matched)));
+        into.gauges("muster_replica_lag_entries", "Entries a replica is behind; on the leader.", "member", lags);
+    }
+
+    fn collect_keyspace(&self, into: &mut Page) {
+        into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
+        let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());
+        into.gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
+        into.gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watches());
+        into.gauge(
+            "muster_leases",
+            "Leases, including those of keys with a TTL.",
+            self.storage.state().lessor().count(),
+        );
+        into.gauge("muster_sessions", "Retry sessions of clients and nodes.", self.storage.state().sessions());
+    }
+
+    fn collect_disk(&self, into: &mut Page) {
+        let status = self.storage.status();
+        let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
+        into.gauge("muster_disk_log_bytes", "Bytes that the log takes.", log_bytes);
+        into.gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
+        into.gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
+        into.gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
+        into.counters(
+            "muster_disk_written_bytes_total",
+            "Bytes written to the disk.",
+            "part",
+            [("log", status.log_written), ("state", status.state_written)],
+        );
+        into.counter("muster_applied_bytes_total", "Bytes of keys and values that clients wrote.", applied_bytes);
+        into.gauge(
+            "muster_disk_full",
+            "Whether new values are refused because the disk is full.",
+            u32::from(disk.is_full()),
+        );
+        into.gauge(
+            "muster_disk_stalled_seconds",
+            "How long the disk has not answered; 0: it answers.",
+            disk.stalled().map_or(0.0, |since| since.as_secs_f64()),
+        );
+        let syncs = [("0.5", sync_p50.as_secs_f64()), ("0.99", sync_p99.as_secs_f64())];
+        into.gauges("muster_disk_sync_seconds", "Percentiles of the last log syncs.", "quantile", syncs);
+    }
+
+    async fn collect_gossip(&self, into: &mut Page) {
+        let roster = self.roster.borrow().clone();
+        let count = |state| roster.members.values().filter(|entry| entry.state == state).count();
+        into.gauges(
+            "muster_members",
+            "Members as gossip sees them; a voter that it knows no more has failed.",
+            "state",
+            [
+                ("alive", count(MemberState::Alive)),
+                ("suspect", count(MemberState::Suspect)),
+                ("failed", count(MemberState::Failed) + self.view.forgotten().len()),
+                ("left", count(MemberState::Left)),
+            ],
+        );
+        if let Ok(metrics) = self.gossip.metrics().await {
+            gossip::collect(&metrics, into);
+        }
+        if let Ok(report) = self.gossip.report().await {
+            gossip::collect_report(&report, into);
+        }
+    }
+}
