@@ -7,12 +7,15 @@ use uuid::Uuid;
 
 /// Answer to `GET /cluster/members`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Members {
     /// The cluster's id; `null` until the node has founded or joined one.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
     /// The node that answered.
     pub local: Uuid,
     /// The leader as this node knows it.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
     /// In order of their ids.
     pub members: Vec<Member>,
@@ -20,6 +23,7 @@ pub struct Members {
 
 /// A member: its state by gossip, and its role in replication.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Member {
     /// Its id.
     pub id: Uuid,
@@ -34,21 +38,26 @@ pub struct Member {
     /// The stamp of its last start, from a hybrid logical clock: 48 bits of milliseconds, then a counter of 16 bits.
     pub incarnation: u64,
     /// Its role in replication; `null` if it does not replicate (yet).
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
     /// Among nodes with equally recent logs, the one with the highest priority leads.
     pub priority: i32,
     /// Milliseconds since its last direct message; `null` if there was none.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub last_seen_ms: Option<u64>,
     /// The last round trip of a probe, in milliseconds; `null` if there was none, and for the node that answers.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required, minimum = 0))]
     pub round_trip_ms: Option<f64>,
     /// The members that suspect it, the first one first; empty unless it is suspect.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub suspected_by: Vec<Uuid>,
 }
 
 /// The state of a member by gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
     /// It answers.
@@ -63,6 +72,7 @@ pub enum MemberState {
 
 /// The role of a member in replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// The voter that orders the writes.
@@ -75,6 +85,7 @@ pub enum Role {
 
 /// Answer to `GET /cluster/state`: the LWW element set, keys `<id>=<address>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct State {
     /// The stamps of the members' starts.
     pub add_set: BTreeMap<String, u64>,
@@ -84,6 +95,7 @@ pub struct State {
 
 /// Answer to `GET /cluster/leader`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Leader {
     /// Its id.
     pub id: Uuid,
@@ -97,6 +109,7 @@ pub struct Leader {
 
 /// Body of `POST /cluster/revision`, and its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Revision {
     /// The store is to be, or is now, at least at this revision.
     pub revision: u64,
@@ -104,6 +117,8 @@ pub struct Revision {
 
 /// Body of `POST /cluster/leader/transfer`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
 pub struct Transfer {
     /// The next leader. Without it, the voter that is best prepared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,6 +127,7 @@ pub struct Transfer {
 
 /// Answer to `GET /cluster/status`: this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Status {
     /// The node that answered.
     pub id: Uuid,
@@ -120,16 +136,21 @@ pub struct Status {
     /// The program's version.
     pub version: String,
     /// The cluster's id; `null` until the node has founded or joined one.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
     /// Its role in replication.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
     /// The term.
     pub term: u64,
     /// The leader as this node knows it.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
     /// For how many milliseconds this node has known the leader.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader_since_ms: Option<u64>,
     /// Why there is no leader, for people.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub no_leader_reason: Option<String>,
     /// Index of the last entry in the log.
     pub last_log_index: u64,
@@ -156,24 +177,30 @@ pub struct Status {
 
 /// A member in replication.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Replica {
     /// Its id.
     pub id: Uuid,
     /// Its name; empty if gossip does not know it.
     pub name: String,
     /// The last log index that it holds; only the leader knows it.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub matched_index: Option<u64>,
     /// By how many entries it is behind the leader; only the leader knows it.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub lag: Option<u64>,
     /// Its state by gossip.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub state: Option<MemberState>,
     /// How much of a snapshot it has received, 0 to 100, while it receives one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false, maximum = 100))]
     pub snapshot_percent: Option<u8>,
 }
 
 /// Disk figures of a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Disk {
     /// Size of the log in bytes.
     pub log_bytes: u64,
@@ -204,36 +231,46 @@ pub struct Disk {
 
 /// The stream from this node to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Link {
     /// The peer.
     pub id: Uuid,
     /// Whether the stream is open.
     pub connected: bool,
     /// The wire version that both ends use.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub version: Option<u16>,
     /// The round trip of gossip's probes, in milliseconds.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub round_trip_ms: Option<f64>,
-    /// Why the stream is not open.
+    /// Why the stream is not open, or that the peer belongs to another cluster of the same name.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
 }
 
 /// Answer to `GET /cluster/config`: the replicated configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Config {
     /// How many members vote.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub voters: u32,
     /// How long a voter must be dead before a learner replaces it, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub history_keep: String,
     /// The size beyond which the history drops its oldest revisions earlier, such as `1GiB`.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub history_size: String,
 }
 
 /// Body of `PUT /cluster/config/{name}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
 pub struct ConfigValue {
     /// The new value, written as in the flag of the same name.
     pub value: String,
@@ -241,6 +278,7 @@ pub struct ConfigValue {
 
 /// Answer to `GET /cluster/activity`: the last ten minutes of this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Activity {
     /// The time that each sample covers, in milliseconds.
     pub step_ms: u64,
@@ -248,16 +286,19 @@ pub struct Activity {
     pub samples: Vec<ActivitySample>,
 }
 
-/// One step of [`Activity`].
+/// One step of `Activity`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ActivitySample {
     /// Writes per second to `/kv` of the whole cluster, as this node applied them.
     pub writes: f64,
     /// Reads per second that this node answered, of both keyspaces.
     pub reads: f64,
     /// The mean time in which this node answered writes, in milliseconds; `null` if there were none.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub write_ms: Option<f64>,
     /// The same for reads, except for those that waited for a change.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub read_ms: Option<f64>,
     /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.
     pub lag: u64,

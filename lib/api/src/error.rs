@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The body of an error: `{"error":{"code":..,"message":..,"outcome":..}}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErrorBody {
     /// The only field.
     pub error: ErrorDetail,
@@ -11,15 +12,18 @@ pub struct ErrorBody {
 
 /// The reason for an error, and the outcome of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErrorDetail {
     /// For programs.
     pub code: ErrorCode,
     /// For people.
     pub message: String,
     /// The outcome of a write; `null` for a read.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub outcome: Option<Outcome>,
-    /// With [`ErrorCode::Compacted`]: the oldest revision for which the same call works.
+    /// With the code `compacted`: the oldest revision for which the same call works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub oldest_revision: Option<u64>,
 }
 
@@ -32,6 +36,7 @@ impl ErrorDetail {
 
 /// The outcome of a write that did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// It was not and will not be applied, so it may be sent again.
@@ -40,8 +45,9 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Why a call failed, for programs. Codes of newer servers are read as [`ErrorCode::Other`].
+/// Why a call failed, for programs. Treat an unknown code by its HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
     /// 400: the request is malformed.

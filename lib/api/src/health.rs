@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The answer of a health call, with status 200 if `ok` and 503 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Health {
     /// Whether every check passed.
     pub ok: bool,
@@ -13,11 +14,13 @@ pub struct Health {
     pub checks: BTreeMap<String, Check>,
     /// How many more voters may fail before writes stop; only for nodes with a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub failures_tolerated: Option<u32>,
 }
 
 /// One check of a health call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Check {
     /// Whether it passed.
     pub ok: bool,

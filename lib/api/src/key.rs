@@ -99,13 +99,28 @@ impl fmt::Debug for Key {
     }
 }
 
-/// A key in JSON.
+/// A key in JSON: a string if it is UTF-8, and an object otherwise.
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged, deny_unknown_fields, expecting = r#"a key is a string or {"base64":"..."}"#)]
 enum Json {
     Text(String),
-    Binary { base64: Value },
+    Binary {
+        /// The bytes of the key.
+        #[cfg_attr(feature = "openapi", schema(value_type = String, content_encoding = "base64"))]
+        base64: Value,
+    },
 }
+
+#[cfg(feature = "openapi")]
+impl utoipa::PartialSchema for Key {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        Json::schema()
+    }
+}
+
+#[cfg(feature = "openapi")]
+impl utoipa::ToSchema for Key {}
 
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -27,6 +27,7 @@ impl<'de> Deserialize<'de> for Value {
 
 /// Answer to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PutAnswer {
     /// The decoded key.
     pub key: Key,
@@ -38,6 +39,7 @@ pub struct PutAnswer {
 
 /// Answer to `DELETE /kv/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeleteAnswer {
     /// The decoded key.
     pub key: Key,
@@ -49,6 +51,7 @@ pub struct DeleteAnswer {
 
 /// Answer to `DELETE /kv?prefix=P`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PrefixDeleteAnswer {
     /// The revision of this write. If it found no key, the revision of the store.
     pub revision: u64,
@@ -58,25 +61,31 @@ pub struct PrefixDeleteAnswer {
 
 /// Answer to `GET /kv?prefix=P`: one page of a consistent snapshot, in byte order of the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Page {
     /// The revision of the snapshot. Send it as `revision` for the next page.
     pub revision: u64,
     /// The keys and their values.
+    #[cfg_attr(feature = "openapi", schema(max_items = 1000))]
     pub items: Vec<Item>,
     /// The `start_after` of the next page; `null` on the last page.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<Key>,
 }
 
 /// A key as it was at some revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Item {
     /// The key.
     pub key: Key,
     /// The value; absent with `keys_only=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>, nullable = false))]
     pub value: Option<Value>,
     /// The `Content-Type` that the value was written with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub content_type: Option<String>,
     /// The revision that created the key.
     pub create_revision: u64,
@@ -84,14 +93,17 @@ pub struct Item {
     pub modify_revision: u64,
     /// The number of writes since the key was created, from 1. Releases up to 3.0 did not count.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub version: u64,
     /// The lease with which the key ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub lease: Option<LeaseId>,
 }
 
 /// Body of `POST /compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Compact {
     /// The oldest revision to keep.
@@ -100,6 +112,7 @@ pub struct Compact {
 
 /// Answer to `POST /compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Compacted {
     /// The oldest revision that can be read. It is higher than the requested one after an earlier compaction.
     pub oldest_revision: u64,

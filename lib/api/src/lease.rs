@@ -18,6 +18,7 @@ pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The id of a lease. As text and in JSON it has 16 hexadecimal digits, because JavaScript rounds large numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9a-f]{16}$"))]
 pub struct LeaseId(pub NonZeroU64);
 
 /// A text is not a [`LeaseId`].
@@ -57,15 +58,17 @@ impl<'de> Deserialize<'de> for LeaseId {
 
 /// Body of `POST /leases`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// How long the lease lives after the grant and after each renewal, [`MIN_TTL`] to [`MAX_TTL`].
+    /// How long the lease lives after the grant and after each renewal, one second to ten years.
     pub ttl: Span,
 }
 
 /// Answer to `POST /leases` and `POST /leases/{id}/renew`. The lease lives for at least `ttl` from the moment when the
 /// client sent the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Granted {
     /// The lease.
     pub id: LeaseId,
@@ -75,6 +78,7 @@ pub struct Granted {
 
 /// Answer to `GET /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseInfo {
     /// The lease.
     pub id: LeaseId,
@@ -82,14 +86,16 @@ pub struct LeaseInfo {
     pub ttl: Span,
     /// The milliseconds that are left without a renewal. A change of leader may add some.
     pub remaining_ms: u64,
-    /// The keys that end with it, in byte order; up to [`MAX_PAGE`](super::kv::MAX_PAGE).
+    /// The keys that end with it, in byte order; up to 1,000.
     pub keys: Vec<Key>,
     /// The `start_after` for the following keys; `null` if there are none.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<Key>,
 }
 
 /// Answer to `DELETE /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Revoked {
     /// The revision that deleted the keys. If the lease had none, the revision of the store.
     pub revision: u64,
@@ -99,6 +105,7 @@ pub struct Revoked {
 
 /// Body of `POST /locks/{name}`. It has either `ttl` or `lease`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Acquire {
     /// The node grants a lease with this time to live, and renews it during the wait.
@@ -112,6 +119,7 @@ pub struct Acquire {
     pub wait: Option<Span>,
     /// Tells other clients about the holder, for example its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The same as UTF-8 text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -120,6 +128,7 @@ pub struct Acquire {
 
 /// Answer to `POST` and `GET /locks/{name}`: the holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Holder {
     /// The fencing token. Each holder has a higher one than all before it.
     pub token: u64,
@@ -128,6 +137,7 @@ pub struct Holder {
     /// The holder's key in `/kv`. Its create revision is the token, so a transaction can check that the lock is held.
     pub key: Key,
     /// The value that the holder gave.
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Base64))]
     pub value: Value,
 }
 

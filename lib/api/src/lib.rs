@@ -10,6 +10,8 @@ pub mod health;
 pub mod key;
 pub mod kv;
 pub mod lease;
+#[cfg(feature = "openapi")]
+pub mod openapi;
 pub mod quantity;
 pub mod registry;
 pub mod ring;

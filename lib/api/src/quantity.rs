@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A duration, written as a whole number and `ms`, `s`, `m` or `h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9]+(ms|s|m|h)$"))]
 pub struct Span(pub Duration);
 
 /// A number of bytes, written as a whole number and `B`, `KiB`, `MiB`, `GiB` or nothing.

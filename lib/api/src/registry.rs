@@ -23,27 +23,36 @@ pub fn check_name(text: &str) -> Result<(), NameError> {
 
 /// Body of `PUT /nodes/{id}`, which registers a node or renews its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Registration {
     /// The node's name.
+    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     pub name: String,
     /// The cluster's name.
+    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     pub cluster: String,
     /// Client port, `host:port`. The registry replaces an unspecified host (`0.0.0.0`, `[::]`) by the observed address.
+    #[cfg_attr(feature = "openapi", schema(pattern = r"^(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}$"))]
     pub http: String,
     /// Peer port, in the same form.
+    #[cfg_attr(feature = "openapi", schema(pattern = r"^(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}$"))]
     pub peer: String,
     /// The id of the node's cluster, once it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<Uuid>,
-    /// The host to tell other nodes instead of the observed address.
+    /// The host to tell other nodes instead of the observed address: a name, an IPv4 address, or an IPv6 address with
+    /// or without brackets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 254, pattern = r"^[A-Za-z0-9._:\[\]-]+$"))]
     pub advertise: Option<String>,
     /// How many nodes without a cluster must register before one of them founds it; at least 1.
     #[serde(default = "one")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, default = 1))]
     pub bootstrap_expect: u32,
     /// Clusters that the node's cluster replaces after a recovery from one disk. It inherits their founding record once
     /// no node belongs to them any more. The registry uses the first 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
 }
 
@@ -51,8 +60,9 @@ fn one() -> u32 {
     1
 }
 
-/// Answer to a [`Registration`].
+/// Answer to a `Registration`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Registered {
     /// How long the registration is valid without a renewal, in milliseconds.
     pub lease_ms: u64,
@@ -60,10 +70,12 @@ pub struct Registered {
     /// registry that has lost its data soon hears from one of them.
     pub renew_ms: u64,
     /// The address that the request came from.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
     /// Some live nodes with the same cluster name to join through, without the caller.
     pub seeds: Vec<Seed>,
     /// The cluster that has this name, by its founding record or by its registered nodes.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
     /// Whether the caller may found the cluster.
     pub found: bool,
@@ -76,11 +88,13 @@ pub struct Registered {
     pub forgotten: bool,
     /// While no cluster is known: the reason why no node founds one yet, in words. Releases up to 2.4 do not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub waits_for: Option<String>,
 }
 
 /// A node to join through.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Seed {
     /// Its id.
     pub id: Uuid,
@@ -95,6 +109,7 @@ pub struct Seed {
 
 /// Answer to `GET /seeds`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Seeds {
     /// In random order, members of a cluster first.
     pub seeds: Vec<Seed>,
@@ -102,6 +117,7 @@ pub struct Seeds {
 
 /// Answer to `GET /nodes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Nodes {
     /// In order of their ids.
     pub nodes: Vec<Node>,
@@ -109,6 +125,7 @@ pub struct Nodes {
 
 /// A registered node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Node {
     /// Its id.
     pub id: Uuid,
@@ -121,8 +138,10 @@ pub struct Node {
     /// Its peer port, `host:port`.
     pub peer: String,
     /// The id of its cluster.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
     /// The source address of its last request.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
     /// Milliseconds since its last request.
     pub age_ms: u64,
@@ -130,33 +149,43 @@ pub struct Node {
 
 /// Body of `PUT /clusters/{name}`, which records a founding unless another cluster has the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Founding {
     /// The new cluster's id.
+    // The pattern excludes the nil UUID.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Uuid, pattern = "[1-9a-fA-F]"))]
     pub cluster_id: Uuid,
     /// The founder. If the registry has learned the record from running nodes, it is one of those.
+    // The pattern excludes the nil UUID.
+    #[cfg_attr(feature = "openapi", schema(value_type = String, format = Uuid, pattern = "[1-9a-fA-F]"))]
     pub founder: Uuid,
 }
 
-/// Answer to a [`Founding`] that cannot be recorded (409): an error, and the present record.
+/// Answer to a `Founding` that cannot be recorded (409): an error, and the present record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FoundingConflict {
     /// As in every error.
     pub error: ErrorDetail,
     /// The cluster that has the name; `null` if there are several.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub standing: Option<Standing>,
 }
 
 /// The cluster that has a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Standing {
     /// Its id.
     pub cluster_id: Uuid,
     /// Its founder; `null` if the registry only knows the id from running nodes.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub founder: Option<Uuid>,
 }
 
 /// Answer to `DELETE /nodes/{id}` and `DELETE /clusters/{name}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Forgotten {
     /// Whether there was a record.
     pub existed: bool,
@@ -164,6 +193,7 @@ pub struct Forgotten {
 
 /// Answer to `GET /clusters`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Clusters {
     /// In order of their names.
     pub clusters: Vec<Cluster>,
@@ -171,11 +201,13 @@ pub struct Clusters {
 
 /// The registry's information about a cluster's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Cluster {
     /// The name.
     pub name: String,
     /// The founding record; its fields are absent if there is none.
     #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalFounding))]
     pub founding: Option<Founding>,
     /// The cluster ids of all registered nodes with this name. If there are several, a person must resolve the
     /// conflict.

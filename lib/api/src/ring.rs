@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 /// All present values of a key: more than one if clients wrote at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Siblings {
     /// Names these values. A write with this context replaces them and no others.
     pub context: String,
@@ -12,17 +13,21 @@ pub struct Siblings {
     pub siblings: Vec<Sibling>,
 }
 
-/// One of them.
+/// One of the values of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Sibling {
     /// In base64; `null` if the key was deleted.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub value: Option<String>,
     /// The `Content-Type` of the write, if it had one.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub content_type: Option<String>,
 }
 
 /// The answer to a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingWritten {
     /// The key.
     pub key: String,
@@ -34,19 +39,22 @@ pub struct RingWritten {
 
 /// The answer to `GET /d?prefix=P`: keys that have a value, in byte order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingKeys {
     /// The keys. Those of the last seconds may be missing.
     pub keys: Vec<String>,
     /// The `start_after` of the next page; `null` on the last page.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
     /// Whether an owner of every slot has answered.
     pub complete: bool,
-    /// The slots without an answer. Their keys are missing.
+    /// The slots without an answer. Their keys are missing. `/cluster/ring?key=K` names the slot of a key.
     pub missing_slots: Vec<usize>,
 }
 
 /// The ring as a node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Ring {
     /// Grows with each change of the layout; 0: there is no ring yet.
     pub version: u64,
@@ -65,6 +73,7 @@ pub struct Ring {
     /// How many more nodes may fail, whichever they are, before a slot becomes unavailable.
     pub failures_tolerated: usize,
     /// The deletes that this node still keeps; `null` if it keeps none.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub kept_deletes: Option<KeptDeletes>,
     /// Deletes before this time have reached every node and are forgotten; in milliseconds since 1970. 0: none are.
     pub horizon_ms: u64,
@@ -74,14 +83,19 @@ pub struct Ring {
 
 /// Body of `POST /cluster/ring/{id}/forget`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
 pub struct Forget {
-    /// Forget the member although it still owns slots. A write is lost once all owners that had it are forgotten.
+    /// Forget the member although it still owns slots. Their other owners continue alone. A write is lost once all
+    /// owners that had it are forgotten.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(default = false))]
     pub force: bool,
 }
 
 /// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeptDeletes {
     /// The age of the oldest one, in milliseconds.
     pub oldest_ms: u64,
@@ -91,6 +105,7 @@ pub struct KeptDeletes {
 
 /// A node of the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingNode {
     /// Its id.
     pub id: Uuid,
@@ -110,24 +125,29 @@ pub struct RingNode {
     /// horizon.
     pub settled_ms: u64,
     /// `null` if the node was not asked, or has not answered. `?show=repair` asks all nodes.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub repair: Option<Repair>,
 }
 
 /// How a node keeps its data equal to that of the other owners.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Repair {
     /// Its keys, deleted ones included. `null`: it has not counted them since its start.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub keys: Option<u64>,
     /// Records that differed from those of another owner, and that it has repaired since its start.
     pub repaired: u64,
     /// Writes that other owners have missed, and that it has yet to send. A key counts once for each owner.
     pub hints: u64,
     /// Milliseconds since its last complete comparison with all other owners began; `null`: none since its start.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub compared_ms: Option<u64>,
 }
 
 /// The answer to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SlotTable {
     /// The version of the layout; 0: there is no ring yet.
     pub version: u64,
@@ -141,6 +161,7 @@ pub struct SlotTable {
 
 /// The owners of one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyOwners {
     /// The key.
     pub key: String,

@@ -13,8 +13,9 @@ use crate::kv::{Item, Page, Value};
 use crate::lease::LeaseId;
 use crate::quantity::Span;
 
-/// Body of `POST /txn`.
+/// Body of `POST /txn`. Each list has up to 128 items, or as many as the node's `--max-txn-ops` allows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Txn {
     /// The conditions. They see the keys as they are before the transaction.
@@ -31,6 +32,7 @@ pub struct Txn {
 ///
 /// The revisions and the version of an absent key are 0. A condition on its value never holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Condition {
     /// The key.
@@ -56,6 +58,7 @@ pub struct Condition {
     pub lease: Option<LeaseId>,
     /// The value. Values are ordered by their bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The value as UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,8 +67,9 @@ pub struct Condition {
     pub is: Relation,
 }
 
-/// How a key's field must relate to the one in a [`Condition`].
+/// How a key's field must relate to the one in a `Condition`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Relation {
     /// They are equal.
@@ -81,6 +85,7 @@ pub enum Relation {
 
 /// An operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Operation {
     /// Writes a key. No other operation of the branch may write or delete that key.
@@ -107,14 +112,16 @@ pub enum Operation {
     List(List),
 }
 
-/// The arguments of [`Operation::Put`]. It has `value` or `text`, and at most one of `ttl` and `lease`.
+/// The arguments of a put. It has `value` or `text`, and at most one of `ttl` and `lease`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Put {
     /// The key.
     pub key: Key,
     /// The value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The value as UTF-8 text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,7 +129,7 @@ pub struct Put {
     /// The `Content-Type` for reads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// The key is deleted this long after the write.
+    /// The key is deleted this long after the write: one second or more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
     /// The key is deleted when this lease ends.
@@ -130,8 +137,9 @@ pub struct Put {
     pub lease: Option<LeaseId>,
 }
 
-/// The arguments of [`Operation::List`], as those of `GET /kv`.
+/// The arguments of a list operation, as those of `GET /kv`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct List {
     /// Only keys with this prefix.
@@ -139,8 +147,9 @@ pub struct List {
     /// Only keys after this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Key>,
-    /// The most keys, 1 to [`MAX_PAGE`](super::kv::MAX_PAGE). Default: [`DEFAULT_PAGE`](super::kv::DEFAULT_PAGE).
+    /// The most keys, 1 to 1,000. Default: 100.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<u64>,
     /// Leaves the values out.
     pub keys_only: bool,
@@ -148,6 +157,7 @@ pub struct List {
 
 /// Answer to `POST /txn`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TxnAnswer {
     /// Whether all conditions held.
     pub succeeded: bool,
@@ -157,8 +167,9 @@ pub struct TxnAnswer {
     pub results: Vec<OperationResult>,
 }
 
-/// The result of an [`Operation`].
+/// The result of an `Operation`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum OperationResult {
     /// Of a put.

@@ -13,6 +13,7 @@ pub const ROOT: &str = "root";
 
 /// Answer to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Users {
     /// Whether requests need a user.
     pub enabled: bool,
@@ -24,6 +25,7 @@ pub struct Users {
 
 /// A user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct User {
     /// The user's roles.
     pub roles: BTreeSet<String>,
@@ -33,6 +35,7 @@ pub struct User {
 
 /// The right to use some keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Permission {
     /// Whether it allows reads, writes or both.
@@ -41,11 +44,13 @@ pub struct Permission {
     pub keys: Scope,
     /// Their keyspace.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(default = "kv"))]
     pub keyspace: Space,
 }
 
 /// The kind of access that a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
     /// Reads, listings, watches and conditions.
@@ -58,6 +63,7 @@ pub enum Access {
 
 /// A keyspace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Space {
     /// The log keyspace: `/kv`, and etcd's API.
@@ -69,6 +75,7 @@ pub enum Space {
 
 /// The keys of a permission.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Scope {
     /// One key.
@@ -79,21 +86,23 @@ pub enum Scope {
     Range {
         /// The first key.
         start: Key,
-        /// The first key that is outside; `None`: there is none.
+        /// The first key that is outside. If it is absent or `null`, the range has no end.
         end: Option<Key>,
     },
 }
 
 /// Body of `POST /users`, such as `{"grant_role":{"user":"alice","role":"web"}}`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = UserChange))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the names of a user and a role, a password and a permission")]
 pub enum Change {
-    /// Adds a user. The first one must be [`ROOT`]; from then on, requests need a user. A password has 1 to 72 bytes.
+    /// Adds a user. The first one must be `root`; from then on, requests need a user. A password has 1 to 72 bytes.
     AddUser { user: String, password: Option<String> },
     /// Deletes a user.
     DeleteUser { user: String },
-    /// Sets a user's password, and ends that user's tokens.
+    /// Sets a user's password of 1 to 72 bytes, and ends that user's tokens.
     SetPassword { user: String, password: String },
     /// Gives a role to a user.
     GrantRole { user: String, role: String },
@@ -110,6 +119,7 @@ pub enum Change {
         role: String,
         keys: Scope,
         #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(default = "kv"))]
         keyspace: Space,
     },
     /// Sets whether requests need a user. Users and roles stay.
@@ -118,6 +128,7 @@ pub enum Change {
 
 /// Body of `POST /login`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
     /// How long the token is valid: 12 hours by default, and at most 365 days.
@@ -126,6 +137,7 @@ pub struct TokenRequest {
 
 /// Answer to `POST /login`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Token {
     /// For `Authorization: Bearer`. Every node accepts it.
     pub token: String,

@@ -7,6 +7,7 @@ use crate::kv::Item;
 
 /// A change of one key. It is the `data` of the Server-Sent Events `put` and `delete`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Event {
     /// Whether the key was written or deleted.
     #[serde(rename = "type")]
@@ -17,6 +18,7 @@ pub struct Event {
     pub item: Item,
     /// The key before the change, with `previous=true`; absent if the change created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,
 }
 
@@ -32,8 +34,9 @@ impl Event {
     }
 }
 
-/// The kind of an [`Event`].
+/// The kind of an `Event`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
     /// The key was written.
@@ -44,15 +47,18 @@ pub enum EventKind {
 
 /// The `data` of the Server-Sent Event `progress`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Progress {
     /// The watch has sent all its events up to this revision.
     pub revision: u64,
     /// The leader that the node follows. Without one, the node may miss writes until it is in contact again.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
 }
 
 /// Answer to `GET /watch?wait=D`, the long poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Events {
     /// The `from` of the next poll.
     pub next: u64,
@@ -62,9 +68,11 @@ pub struct Events {
 
 /// Answer to `GET /history/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct History {
     /// The changes of the key, newest first.
     pub events: Vec<Event>,
     /// The `revision` of the next page; `null` if the history has no older change.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<u64>,
 }

@@ -15,11 +15,23 @@ fn answer(checks: impl IntoIterator<Item = (&'static str, Check)>) -> HttpRespon
     if health.ok { HttpResponse::Ok().json(health) } else { HttpResponse::ServiceUnavailable().json(health) }
 }
 
+/// Check that the process answers.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/livez", operation_id = "livez",
+    responses((status = 200, body = Health, description = "It does.")),
+))]
 pub(super) async fn livez(_: web::Query<NoQuery>) -> HttpResponse {
     answer([("http", Check { ok: true, message: "answers".to_owned() })])
 }
 
-/// A conflict between clusters does not fail the check, since the registry itself works.
+/// Check that the registry can save its data.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/readyz", operation_id = "readyz",
+    responses(
+        (status = 200, body = Health, description = "Every check passed."),
+        (status = 503, body = Health, description = "A check failed."),
+    ),
+))]
 pub(super) async fn readyz(registry: web::Data<Registry>, _: web::Query<NoQuery>) -> HttpResponse {
     let report = registry.report();
     let disk = match report.broken {
@@ -38,6 +50,11 @@ pub(super) async fn readyz(registry: web::Data<Registry>, _: web::Query<NoQuery>
     answer([("disk", disk), ("clusters", Check { ok: true, message })])
 }
 
+/// Metrics for Prometheus.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/metrics", operation_id = "metrics",
+    responses((status = 200, description = "Prometheus text.", content((String = "text/plain")))),
+))]
 pub(super) async fn metrics(registry: web::Data<Registry>, _: web::Query<NoQuery>) -> HttpResponse {
     let report = registry.report();
     let counters = report.counters;

@@ -1,18 +1,22 @@
 //! The HTTP calls: the routing table, and one file for each group of calls.
+//!
+//! A new call needs a handler with a `utoipa::path` attribute, and a row in the table. Then
+//! `UPDATE=1 cargo test --lib openapi` generates `registry/openapi.json`.
 
 mod clusters;
 mod error;
 mod health;
 mod nodes;
+mod openapi;
 
-use actix_web::http::header::{self, HeaderValue};
-use actix_web::{HttpRequest, HttpResponse, Route, guard, web};
+use actix_web::http::{Method, header};
+use actix_web::{HttpRequest, Responder, web};
 pub use error::Refusal;
 
 /// 16 KiB: a registration with the longest names is under 2 KiB.
 pub const MAX_BODY: usize = 16 * 1024;
 
-/// The routes. A test compares them with `openapi.json`.
+/// Adds the routes, and the limits of their requests.
 pub fn configure(app: &mut web::ServiceConfig) {
     let json = web::JsonConfig::default()
         .limit(MAX_BODY)
@@ -26,24 +30,37 @@ pub fn configure(app: &mut web::ServiceConfig) {
     route(app);
 }
 
-#[rustfmt::skip]
-fn route(app: &mut web::ServiceConfig) {
-    app.service(on("/nodes", READS).route(read().to(nodes::list)))
-        .service(on("/nodes/{id}", "PUT, DELETE").route(web::put().to(nodes::register)).route(web::delete().to(nodes::deregister)))
-        .service(on("/seeds", READS).route(read().to(nodes::seeds)))
-        .service(on("/clusters", READS).route(read().to(clusters::list)))
-        .service(on("/clusters/{name}", "PUT, DELETE").route(web::put().to(clusters::found)).route(web::delete().to(clusters::forget)))
-        .service(on("/livez", READS).route(read().to(health::livez)))
-        .service(on("/readyz", READS).route(read().to(health::readyz)))
-        .service(on("/metrics", READS).route(read().to(health::metrics)))
-        .service(on("/openapi.json", READS).route(read().to(openapi)));
+macro_rules! routes {
+    ($($path:literal { $($($method:ident)|+ => $module:ident::$handler:ident),+ })+) => {
+        fn route(app: &mut web::ServiceConfig) {
+            $(
+                let resource = on($path, &[$($(stringify!($method)),+),+]);
+                app.service(resource$($(.route(web::method(Method::$method).to($module::$handler)))+)+);
+            )+
+        }
+
+        /// The descriptions of all handlers.
+        #[cfg(test)]
+        #[derive(utoipa::OpenApi)]
+        #[openapi(paths($($($module::$handler),+),+))]
+        struct Operations;
+
+        #[cfg(test)]
+        const CALLS: &[&str] = &[$($($(concat!(stringify!($method), " ", $path)),+),+),+];
+    };
 }
 
-const READS: &str = "GET, HEAD";
-
-/// The server answers HEAD like GET, without the body.
-fn read() -> Route {
-    web::route().guard(guard::Any(guard::Get()).or(guard::Head()))
+// The server omits the body of a response to HEAD.
+routes! {
+    "/nodes" { GET | HEAD => nodes::list }
+    "/nodes/{id}" { PUT => nodes::register, DELETE => nodes::deregister }
+    "/seeds" { GET | HEAD => nodes::seeds }
+    "/clusters" { GET | HEAD => clusters::list }
+    "/clusters/{name}" { PUT => clusters::found, DELETE => clusters::forget }
+    "/livez" { GET | HEAD => health::livez }
+    "/readyz" { GET | HEAD => health::readyz }
+    "/metrics" { GET | HEAD => health::metrics }
+    "/openapi.json" { GET | HEAD => openapi::get }
 }
 
 /// The query of a call without parameters. A misspelt parameter is refused.
@@ -52,19 +69,11 @@ fn read() -> Route {
 struct NoQuery {}
 
 /// A path with its methods. Any other method is answered with 405 and this list.
-fn on(path: &str, methods: &'static str) -> actix_web::Resource {
+fn on(path: &str, methods: &'static [&str]) -> actix_web::Resource {
     web::resource(path).default_service(web::to(move |request: HttpRequest| async move {
-        let mut answer = HttpResponse::from_error(Refusal::no_method(request.method(), request.path()));
-        answer.headers_mut().insert(header::ALLOW, HeaderValue::from_static(methods));
-        answer
+        let refusal = Refusal::no_method(request.method(), request.path());
+        refusal.customize().insert_header((header::ALLOW, methods.join(", ")))
     }))
-}
-
-/// The description, with the version of this program.
-async fn openapi(_: web::Query<NoQuery>) -> HttpResponse {
-    let version = concat!("\"", env!("CARGO_PKG_VERSION"), "\"");
-    let text = include_str!("openapi.json").replacen("\"VERSION\"", version, 1);
-    HttpResponse::Ok().content_type("application/json").body(text)
 }
 
 /// The last segment of the path. actix would replace bytes that are not UTF-8, so it is decoded here.

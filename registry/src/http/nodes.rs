@@ -14,15 +14,23 @@ use crate::registry::Registry;
 const MAX_SEEDS: usize = 100;
 
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
 pub(super) struct OfCluster {
+    /// Only nodes of this cluster name.
+    #[cfg_attr(test, param(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     cluster: Option<String>,
 }
 
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
 pub(super) struct SomeOfCluster {
+    /// The cluster's name.
+    #[cfg_attr(test, param(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     cluster: String,
+    /// The maximum number of nodes.
+    #[cfg_attr(test, param(minimum = 1, maximum = 100, default = 3))]
     limit: Option<usize>,
 }
 
@@ -31,6 +39,17 @@ fn node_id(request: &HttpRequest) -> Result<Uuid, Refusal> {
     Uuid::try_parse(&text).map_err(|_| Refusal::bad_request(format!("`{text}` is not a node's id, which is a UUID")))
 }
 
+/// Register, or renew the lease.
+#[cfg_attr(test, utoipa::path(
+    put, path = "/nodes/{id}", operation_id = "register",
+    params(("id" = Uuid, Path, description = "The node's id.")),
+    request_body = Registration,
+    responses(
+        (status = 200, body = Registered, description = "Registered until the lease runs out."),
+        (status = 413, body = muster_api::ErrorBody, description = "The body is longer than 16 KiB."),
+        (status = 429, body = muster_api::ErrorBody, description = "65,536 nodes are registered already; retry later."),
+    ),
+))]
 pub(super) async fn register(
     registry: web::Data<Registry>,
     request: HttpRequest,
@@ -42,6 +61,12 @@ pub(super) async fn register(
     Ok(web::Json(registry.register(id, said.into_inner(), from.ip())?))
 }
 
+/// End the registration.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/nodes/{id}", operation_id = "deregister",
+    params(("id" = Uuid, Path, description = "The node's id.")),
+    responses((status = 200, body = Forgotten, description = "It is not registered any more.")),
+))]
 pub(super) async fn deregister(
     registry: web::Data<Registry>,
     request: HttpRequest,
@@ -51,6 +76,15 @@ pub(super) async fn deregister(
     Ok(web::Json(Forgotten { existed: registry.deregister(id) }))
 }
 
+/// List the registered nodes.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/nodes", operation_id = "nodes",
+    params(OfCluster),
+    responses(
+        (status = 200, body = muster_api::registry::Nodes,
+            description = "All registered nodes, in order of their ids."),
+    ),
+))]
 pub(super) async fn list(
     registry: web::Data<Registry>,
     request: HttpRequest,
@@ -65,6 +99,12 @@ pub(super) async fn list(
     Ok(HttpResponse::Ok().content_type("application/json").body(outgoing.body(request.peer_addr(), nodes.into())?))
 }
 
+/// Some live nodes that a new node can contact first.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/seeds", operation_id = "seeds",
+    params(SomeOfCluster),
+    responses((status = 200, body = Seeds, description = "Some nodes, members of a cluster first.")),
+))]
 pub(super) async fn seeds(
     registry: web::Data<Registry>,
     query: web::Query<SomeOfCluster>,

@@ -1,12 +1,10 @@
 //! Calls on a real port, in this process.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use actix_web::{App, HttpServer, web};
 use muster_api::registry::{FoundingConflict, Nodes, Registered};
 use muster_api::{ErrorBody, ErrorCode};
-use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -199,53 +197,5 @@ async fn health_and_metrics_answer() {
     let (_, text) = served.call("GET", "/metrics", "").await;
     for line in ["muster_registry_nodes 1", "muster_registry_registered_total 1", "muster_registry_renewed_total 1"] {
         assert!(text.lines().any(|other| other == line), "{line}: {text}");
-    }
-}
-
-#[actix_web::test]
-async fn the_description_and_the_routing_table_are_one() {
-    let served = served();
-    let (_, text) = served.call("GET", "/openapi.json", "").await;
-    let described: Value = serde_json::from_str(&text).unwrap();
-    let paths = described["paths"].as_object().unwrap();
-    let known: BTreeSet<&str> = paths.keys().map(String::as_str).collect();
-    let served_paths = BTreeSet::from([
-        "/nodes",
-        "/nodes/{id}",
-        "/seeds",
-        "/clusters",
-        "/clusters/{name}",
-        "/livez",
-        "/readyz",
-        "/metrics",
-        "/openapi.json",
-    ]);
-    assert_eq!(known, served_paths);
-    for (path, operations) in paths {
-        let concrete = path.replace("{id}", A).replace("{name}", "muster");
-        for method in ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"] {
-            let (status, _) = served.call(method, &concrete, "").await;
-            let there = operations.get(method.to_lowercase()).is_some();
-            assert_eq!(status != 405 && status != 404, there, "{method} {path} answered {status}");
-        }
-    }
-    let mut refs = BTreeSet::new();
-    collect_refs(&described, &mut refs);
-    for name in &refs {
-        assert!(described["components"]["schemas"].get(name).is_some(), "{name} is not described");
-    }
-    assert_eq!(refs.len(), described["components"]["schemas"].as_object().unwrap().len(), "a schema is never used");
-}
-
-fn collect_refs(value: &Value, refs: &mut BTreeSet<String>) {
-    match value {
-        Value::Object(fields) => {
-            refs.extend(
-                fields.get("$ref").and_then(Value::as_str).and_then(|text| Some(text.rsplit_once('/')?.1.to_owned())),
-            );
-            fields.values().for_each(|value| collect_refs(value, refs));
-        }
-        Value::Array(items) => items.iter().for_each(|value| collect_refs(value, refs)),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }

@@ -1,4 +1,4 @@
-//! The calls below `/cluster` that change it, and `/backup`.
+//! The calls below `/cluster`, except for the ring, and `/backup`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,11 +6,15 @@ use std::time::Duration;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::StreamExt;
+#[cfg(test)]
+use muster_api::cluster::{Activity, Config, Leader, Members, State, Status};
 use muster_api::cluster::{ConfigValue, Revision, Transfer};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::Query;
 use super::{answer, body, caller};
 use crate::api::AppState;
@@ -19,7 +23,100 @@ use crate::api::gate::{Denial, Level};
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const MAX_REVISION: u64 = 1 << 52;
 
-/// `PUT /cluster/config/{name}`.
+/// An empty object.
+#[derive(serde::Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct Nothing {}
+
+/// List the members.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/members", tag = "cluster", operation_id = "members",
+    responses(
+        (status = 200, body = Members,
+            description = "The members as gossip sees them, with their roles in replication."),
+        BadRequest, Overloaded,
+    ),
+))]
+pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.admin.members()))
+}
+
+/// The LWW element set.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/state", tag = "cluster", operation_id = "state",
+    responses(
+        (status = 200, body = State, description = "Both sets, with the keys `<id>=<address>`."),
+        BadRequest, Overloaded,
+    ),
+))]
+pub(super) async fn state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.admin.state().await?))
+}
+
+/// Name the leader.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/leader", tag = "cluster", operation_id = "leader",
+    responses(
+        (status = 200, body = Leader, description = "The leader as this node knows it."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    let leader = app.admin.leader().ok_or_else(|| ApiError::no_leader(&app.admin.no_leader_reason()))?;
+    Ok(answer::ok(&leader))
+}
+
+/// Describe this node.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/status", tag = "cluster", operation_id = "status",
+    responses((status = 200, body = Status, description = "This node."), BadRequest, Overloaded),
+))]
+pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.admin.status()))
+}
+
+/// The last ten minutes of this node.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/activity", tag = "cluster", operation_id = "getActivity",
+    responses(
+        (status = 200, body = Activity, description = "The samples."),
+        BadRequest, Overloaded,
+    ),
+))]
+pub(super) async fn activity(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.activity.get()))
+}
+
+/// The replicated configuration.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/config", tag = "cluster", operation_id = "config",
+    responses(
+        (status = 200, body = Config, description = "All values."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn config(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.admin.config()))
+}
+
+/// Set a value of the replicated configuration.
+#[cfg_attr(test, utoipa::path(
+    put, path = "/cluster/config/{name}", tag = "cluster", operation_id = "setConfig",
+    params(("name" = inline(params::Setting), Path, description = "The setting."), params::Timeout),
+    request_body(content = ConfigValue, description = JSON_BODY),
+    responses(
+        (status = 200, body = Config, description = "Set. The response has all values."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn set_config(
     app: &AppState,
     request: &HttpRequest,
@@ -32,7 +129,17 @@ pub(super) async fn set_config(
     Ok(answer::ok(&caller.audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
 }
 
-/// `POST /cluster/leader/transfer`.
+/// Make another voter lead.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/leader/transfer", tag = "cluster", operation_id = "transfer",
+    params(params::Timeout),
+    request_body(content = Option<Transfer>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Leader, description = "The new leader."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn transfer(
     app: &AppState,
     request: &HttpRequest,
@@ -45,7 +152,15 @@ pub(super) async fn transfer(
     Ok(answer::ok(&caller.audit(format!("transfer the leadership to {to}"), moved).await?))
 }
 
-/// `POST /cluster/revision`.
+/// Raise the revision of the store.
+///
+/// It drops the history, and ends all watches. `muster import` uses it. The maximum is 2^52.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/revision", tag = "cluster", operation_id = "raiseRevision",
+    params(params::Timeout),
+    request_body = Revision,
+    responses((status = 200, body = Revision, description = "Raised."), BadRequest, Unavailable, Timeout),
+))]
 pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let (timeout, Revision { revision }) = arguments(app, request, payload, &["revision"]).await?;
     if revision > MAX_REVISION {
@@ -56,7 +171,19 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     Ok(answer::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
 }
 
-/// `GET /backup`. If it fails after its head, the connection breaks, and the file has no checksum.
+/// Download a backup of the log keyspace.
+///
+/// If the backup fails after the head of the response, the connection breaks, and the file has no checksum.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/backup", tag = "operation", operation_id = "backup",
+    params(params::Timeout),
+    responses(
+        (status = 200,
+            description = "The backup. `Muster-Revision` names its revision. Its last 32 bytes are the SHA-256 of \
+                all others.", content((inline(Binary) = "application/octet-stream")), headers(("Muster-Revision"))),
+        BadRequest, Unavailable,
+    ),
+))]
 pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let caller = caller(request);
     let begun = app.admin.backup(Query::only_timeout(request)?);
@@ -72,16 +199,60 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
     Ok(response)
 }
 
-/// `POST /cluster/members/{id}/leave`, for a member that `is_live`, and `POST /cluster/members/{id}/remove`.
+/// Remove a live member for good.
+///
+/// Refused with 409 if the remaining voters would have no majority.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/members/{id}/leave", tag = "cluster", operation_id = "leave",
+    params(("id" = Uuid, Path, description = "The member."), params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members,
+            description = "Removed. The response lists the remaining members."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn leave(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
+    remove_member(app, request, payload, id, true).await
+}
+
+/// Remove a dead member for good.
+///
+/// Refused with 409 if the member is alive, or if the live voters are no majority before or after.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/members/{id}/remove", tag = "cluster", operation_id = "remove",
+    params(("id" = Uuid, Path, description = "The member."), params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members,
+            description = "Removed. The response lists the remaining members."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn remove(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
+    remove_member(app, request, payload, id, false).await
+}
+
+/// Removes a member that `is_live`, or a dead one.
+async fn remove_member(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     id: &str,
     is_live: bool,
 ) -> Result<HttpResponse, ApiError> {
-    #[derive(serde::Deserialize)]
-    struct Nothing {}
     let id = member(id)?;
     let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
     let caller = caller(request);

@@ -33,7 +33,7 @@ pub(super) struct ApiError {
     /// For the header `Muster-Revision`.
     revision: Option<u64>,
     oldest_revision: Option<u64>,
-    allow: Option<&'static str>,
+    allow: Option<Box<str>>,
     /// For the log, never for the client.
     cause: Option<Box<str>>,
 }
@@ -70,9 +70,9 @@ impl ApiError {
     }
 
     /// The path does not take this method. `allow` is the value of the header.
-    pub(super) fn method_not_allowed(allow: &'static str) -> Self {
+    pub(super) fn method_not_allowed(allow: String) -> Self {
         let message = format!("this path takes {allow}");
-        Self { allow: Some(allow), ..Self::new(ErrorCode::MethodNotAllowed, message) }
+        Self { allow: Some(allow.into()), ..Self::new(ErrorCode::MethodNotAllowed, message) }
     }
 
     /// `If-Match` or `If-None-Match` does not hold.
@@ -153,8 +153,8 @@ impl ApiError {
         let status = self.status();
         let mut response = answer::json(status, &self.body());
         let headers = response.headers_mut();
-        if let Some(allow) = self.allow {
-            headers.insert(header::ALLOW, HeaderValue::from_static(allow));
+        if let Some(Ok(allow)) = self.allow.as_deref().map(HeaderValue::from_str) {
+            headers.insert(header::ALLOW, allow);
         }
         if let Some(current) = self.current {
             headers.insert(header::ETAG, answer::etag(current));

@@ -10,34 +10,91 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use muster_etcd_wire::{Code, Method, Status, grpc};
 use muster_listener::Outgoing;
+use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
+use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::responses::*;
+use super::query::Query;
 use super::{answer, body, unless_left};
 use crate::api::AppState;
 use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
 
-/// `GET /version`.
-pub(super) fn version() -> HttpResponse {
-    answer::ok(&json!({ "etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION }))
+/// The releases of etcd, with three numbers each.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct EtcdVersion {
+    /// The release of the cluster.
+    etcdcluster: &'static str,
+    /// The release of this node.
+    etcdserver: &'static str,
+    /// The release of the storage format.
+    storage: &'static str,
 }
 
-/// `GET /health`: the checks of `/readyz`, without those that the query leaves out.
-pub(super) fn health(app: &AppState, request: &HttpRequest) -> HttpResponse {
+/// The result of etcd's health check.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct EtcdHealth {
+    /// `true` or `false`.
+    health: &'static str,
+    /// The message of the first check that failed.
+    reason: String,
+}
+
+/// The release of etcd whose behaviour the API has.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/version", tag = "etcd", operation_id = "etcdVersion",
+    responses((status = 200, body = EtcdVersion, description = "The release."), BadRequest, Overloaded),
+))]
+pub(super) async fn version(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&EtcdVersion { etcdcluster: VERSION, etcdserver: VERSION, storage: VERSION }))
+}
+
+/// Readiness, in the format of etcd.
+///
+/// `serializable=true` checks only the disk. `exclude=NOSPACE` leaves that check out.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/health", tag = "etcd", operation_id = "etcdHealth",
+    responses(
+        (status = 200, body = EtcdHealth, description = "Ready."),
+        (status = 503, body = EtcdHealth, description = "Not ready."),
+    ),
+))]
+pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let has = |parameter| request.query_string().split('&').any(|given| given == parameter);
     let counts = |name: &str| !(name == "disk" && has("exclude=NOSPACE") || name != "disk" && has("serializable=true"));
     match app.admin.health_checks().into_iter().find(|(name, check)| !check.ok && counts(name)) {
-        None => answer::ok(&json!({ "health": "true", "reason": "" })),
+        None => Ok(answer::ok(&EtcdHealth { health: "true", reason: String::new() })),
         Some((_, check)) => {
-            answer::json(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": check.message }))
+            Ok(answer::json(StatusCode::SERVICE_UNAVAILABLE, &EtcdHealth { health: "false", reason: check.message }))
         }
     }
 }
 
-/// `POST /v3/{call}`.
-pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, path: &str) -> HttpResponse {
+/// Make a call of etcd's JSON gateway.
+///
+/// Requests, responses and errors are those of etcd's v3 API. See docs/guide/etcd.md.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/v3/{call}", tag = "etcd", operation_id = "etcd",
+    params(("call" = String, Path, description = "Such as `kv/range`.")),
+    request_body = Object,
+    responses(
+        (status = 200, body = Object, description = "The response of the call."),
+        (status = "default", body = Object, description = "An error, in the format of etcd."),
+    ),
+))]
+pub(super) async fn post(
+    app: &Arc<AppState>,
+    request: &HttpRequest,
+    payload: Payload,
+    path: &str,
+) -> Result<HttpResponse, ApiError> {
     let Some(method) = Method::of_json(path) else {
-        return failed(&Status { code: Code::NotFound, ..etcd::unknown_method(request.path()) }, false);
+        return Ok(failed(&Status { code: Code::NotFound, ..etcd::unknown_method(request.path()) }, false));
     };
     let answered = async {
         match call(app, request, payload, method).await? {
@@ -63,7 +120,7 @@ pub(super) async fn post(app: &Arc<AppState>, request: &HttpRequest, payload: Pa
     };
     let mut response = answered.unwrap_or_else(|status| failed(&status, method.streams()));
     response.headers_mut().insert(CONTENT_TYPE, answer::JSON);
-    response
+    Ok(response)
 }
 
 async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, method: Method) -> Result<Reply, Status> {

@@ -15,6 +15,8 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::health::{Check, Health};
 
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::Query;
 use super::{Route, answer};
 use crate::api::AppState;
@@ -23,18 +25,53 @@ use crate::service::admin::AdminError;
 /// Checks by name.
 type Checks = BTreeMap<String, Check>;
 
-/// `GET /livez`: this process answers. Orchestrators restart a process that fails this check, so it checks nothing that
-/// a restart would not repair.
-pub(super) fn live(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    let check = passed("the node answers requests");
-    match EtcdProbe::parse(request)? {
-        Some(probe) => probe.answer(vec![("serializable_read", Some(&check))]),
-        None => Ok(json(&Health::of(Checks::from([("http".to_owned(), check)])))),
-    }
+/// Check that the process answers.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/livez", tag = "operation", operation_id = "live",
+    params(params::Verbose, params::Exclude),
+    responses(
+        (status = 200, description = "Every check passed.",
+            content((Health = "application/json"), (String = "text/plain"))),
+        (status = 503, description = "A check failed. The body names it.",
+            content((Health = "application/json"), (String = "text/plain"))),
+        BadRequest,
+    ),
+))]
+pub(super) async fn live(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    liveness(request)
 }
 
-/// `GET /readyz`: this node can serve clients now.
-pub(super) fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+/// Run one check, in the format of etcd.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/livez/{check}", tag = "operation", operation_id = "liveCheck",
+    params(
+        ("check" = inline(params::LiveCheck), Path, description = "The check. See docs/guide/etcd.md."),
+        params::Verbose,
+    ),
+    responses(
+        (status = 200, description = "The check passed.", content((String = "text/plain"))),
+        (status = 404, description = "There is no such check."),
+        (status = 503, description = "The check failed.", content((String = "text/plain"))),
+        BadRequest,
+    ),
+))]
+pub(super) async fn live_check(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    liveness(request)
+}
+
+/// Check that this node can serve clients.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/readyz", tag = "operation", operation_id = "ready",
+    params(params::Verbose, params::Exclude),
+    responses(
+        (status = 200, description = "Every check passed.",
+            content((Health = "application/json"), (String = "text/plain"))),
+        (status = 503, description = "A check failed. The body names it.",
+            content((Health = "application/json"), (String = "text/plain"))),
+        BadRequest,
+    ),
+))]
+pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut checks = app.admin.health_checks();
     let http = match app.stopping.load(Ordering::Relaxed) {
         false => passed("the node accepts requests"),
@@ -46,15 +83,42 @@ pub(super) fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpRespons
     readiness(request, &health, &local_reads)
 }
 
+/// Run one check, in the format of etcd.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/readyz/{check}", tag = "operation", operation_id = "readyCheck",
+    params(
+        ("check" = inline(params::ReadyCheck), Path, description = "The check. See docs/guide/etcd.md."),
+        params::Verbose,
+    ),
+    responses(
+        (status = 200, description = "The check passed.", content((String = "text/plain"))),
+        (status = 404, description = "There is no such check."),
+        (status = 503, description = "The check failed.", content((String = "text/plain"))),
+        BadRequest,
+    ),
+))]
+pub(super) async fn ready_check(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    ready(app, request).await
+}
+
 /// The answers of a node that has left its cluster for good.
 pub(super) fn has_left(request: &HttpRequest, why: &str) -> Result<HttpResponse, ApiError> {
     match Route::of(request.path()) {
-        Some((Route::Live | Route::LiveCheck, _)) => live(request),
+        Some((Route::Live | Route::LiveCheck, _)) => liveness(request),
         Some((Route::Ready | Route::ReadyCheck, _)) => {
             let health = Health::of(Checks::from([("cluster".to_owned(), failed(why))]));
             readiness(request, &health, &failed(why))
         }
         _ => Err(AdminError::NotReady(why.to_owned()).into()),
+    }
+}
+
+/// Orchestrators restart a process that fails this check, so it checks nothing that a restart would not repair.
+fn liveness(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let check = passed("the node answers requests");
+    match EtcdProbe::parse(request)? {
+        Some(probe) => probe.answer(vec![("serializable_read", Some(&check))]),
+        None => Ok(json(&Health::of(Checks::from([("http".to_owned(), check)])))),
     }
 }
 

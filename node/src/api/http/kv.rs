@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 use super::condition::{self, OfRead, Verdict};
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::Query;
 use super::{answer, body, caller, idempotency, lease};
 use crate::api::AppState;
@@ -31,7 +33,30 @@ const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
 
-/// `GET` and `HEAD /kv/{key}`.
+/// Read a key.
+///
+/// 404 carries the same `Muster-` headers as 200.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/kv/{key}", tag = "kv", operation_id = "getKey",
+    params(
+        ("wait" = Option<String>, Query,
+            description = "A long poll: wait up to this long (1m at most) until the key differs from \
+                `If-None-Match`. Without that header, wait until it exists."),
+        params::KeyPath, params::Conditions, params::Freshness, params::Timeout, params::Revision,
+    ),
+    responses(
+        (status = 200,
+            description = "The value, with the `Content-Type` of its write, or as `application/octet-stream`.",
+            content((inline(Binary) = "application/octet-stream"), ("*/*")),
+            headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
+                ("Muster-Leader"), ("X-Content-Type-Options"), ("Content-Security-Policy"), ("Muster-Key-Version"),
+                ("Muster-Lease"))),
+        (status = 304, description = "`If-None-Match` names the current revision.",
+            headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
+                ("Muster-Leader"))),
+        BadRequest, NotFound, Gone, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable,
+    ),
+))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
@@ -107,7 +132,27 @@ fn with_tags(mut response: HttpResponse, found: &Versioned) -> HttpResponse {
     response
 }
 
-/// `PUT` and `POST /kv/{key}`.
+/// Write a key.
+#[cfg_attr(test, utoipa::path(
+    method(put, post), path = "/kv/{key}", tag = "kv", operation_id = "putKey",
+    params(
+        ("ttl" = Option<String>, Query, description = "Delete the key this long after the write, such as 30s."),
+        ("lease" = Option<String>, Query, description = "Delete the key when this lease ends."),
+        params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout,
+    ),
+    request_body(
+        description = "The value: any bytes. The node takes any `Content-Type`, and returns it to readers.",
+        content((inline(Binary) = "application/octet-stream")),
+    ),
+    responses(
+        (status = 200, body = PutAnswer, description = "Written. The key had a value before.",
+            headers(("ETag"), ("Muster-Revision"))),
+        (status = 201, body = PutAnswer, description = "Written. The key is new.",
+            headers(("ETag"), ("Muster-Revision"))),
+        BadRequest, NotFound, RequestTimeout, Conflict, ConditionFailed, TooLarge, UnsupportedEncoding, Overloaded,
+        Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn put(
     app: &AppState,
     request: &HttpRequest,
@@ -146,7 +191,15 @@ pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
     }
 }
 
-/// `DELETE /kv/{key}`.
+/// Delete a key.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/kv/{key}", tag = "kv", operation_id = "deleteKey",
+    params(params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout),
+    responses(
+        (status = 200, body = DeleteAnswer, description = "Deleted, or absent already.", headers(("Muster-Revision"))),
+        BadRequest, Conflict, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
     let options = Options::only(request)?;
@@ -158,7 +211,17 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
     Ok(response)
 }
 
-/// `GET` and `HEAD /kv`.
+/// List keys.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/kv", tag = "kv", operation_id = "listKeys",
+    params(params::Freshness, params::Timeout, params::Revision, params::Listing),
+    responses(
+        (status = 200, body = muster_api::kv::Page,
+            description = "One page of keys in byte order, all read at one revision.",
+            headers(("Muster-Revision"), ("Muster-Staleness-Ms"), ("Muster-Leader"), ("Muster-Oldest-Revision"))),
+        BadRequest, Gone, Overloaded, Internal, Unavailable,
+    ),
+))]
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.flag("keys_only")?;
@@ -191,7 +254,18 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
-/// `GET` and `HEAD /history/{key}`.
+/// List the changes of a key.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
+    params(
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
+        params::KeyPath, params::Freshness, params::Timeout, params::Revision,
+    ),
+    responses(
+        (status = 200, body = History, description = "The changes, newest first."),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
 pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key: bytes::Bytes = Key::from_path(raw_key)?.into();
     let mut query = Query::parse(request.query_string())?;
@@ -214,7 +288,16 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
-/// `POST /compact`.
+/// Drop the history before a revision.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/compact", tag = "kv", operation_id = "compact",
+    params(params::Timeout),
+    request_body = Compact,
+    responses(
+        (status = 200, body = Compacted, description = "Compacted."),
+        BadRequest, Overloaded, Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
     let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
@@ -243,7 +326,15 @@ pub(super) fn aside<'a>(
     }
 }
 
-/// `DELETE /kv?prefix=P`.
+/// Delete every key with a prefix.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/kv", tag = "kv", operation_id = "deletePrefix",
+    params(params::IdempotencyKey, params::Session, params::Timeout, params::PrefixDelete),
+    responses(
+        (status = 200, body = PrefixDeleteAnswer, description = "Deleted.", headers(("Muster-Revision"))),
+        BadRequest, Conflict, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let prefix = query.key("prefix")?.unwrap_or_default();

@@ -13,37 +13,77 @@ use muster_api::users::{Access, Space};
 use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{Layout, NodeNumber, Record};
+use serde::Serialize;
 
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::{Query, bad};
 use super::{answer, caller, cluster};
 use crate::api::AppState;
 use crate::model::Keys;
 use crate::service::ring::RingError;
 
-/// `GET` and `HEAD /cluster/ring`.
+/// Answer to `GET /cluster/ring`. The query selects its form.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(untagged)]
+enum RingView {
+    Overview(Ring),
+    Owners(KeyOwners),
+    Slots(SlotTable),
+}
+
+/// Show which nodes own the ring, or one key.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/ring", tag = "cluster", operation_id = "ring",
+    params(
+        ("key" = Option<String>, Query, description = "Show the owners of this key."),
+        ("show" = inline(Option<params::Show>), Query,
+            description = "`repair` also asks each node for the state of its repair. `slots` returns the owners of \
+                every slot. Neither can be combined with `key`."),
+    ),
+    responses(
+        (status = 200, body = RingView, description = "The layout as this node knows it."),
+        BadRequest, Overloaded, Internal, Unavailable,
+    ),
+))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let key = query.ring_key("key")?.map(Key::new).transpose()?;
     let show = query.text("show");
     query.finish()?;
-    match (key, show.as_deref()) {
+    let view = match (key, show.as_deref()) {
         (Some(key), None) => {
             app.keyspace.has_data()?;
             let allow =
                 || app.gate.allow_keys(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()));
-            let owners = app.gate.while_allowed(allow, owners(app, &key)).await??;
-            Ok(answer::ok(&owners))
+            RingView::Owners(app.gate.while_allowed(allow, owners(app, &key)).await??)
         }
-        (Some(_), Some(show)) => Err(bad("show", show, "leave out either `show` or `key`")),
-        (None, None) => Ok(answer::ok(&overview(app).await?)),
-        (None, Some("repair")) => Ok(answer::ok(&with_repair(app).await?)),
-        (None, Some("slots")) => Ok(answer::ok(&slot_table(&app.ring.layout()))),
-        (None, Some(other)) => Err(bad("show", other, "write repair or slots, or leave it out")),
-    }
+        (Some(_), Some(show)) => return Err(bad("show", show, "leave out either `show` or `key`")),
+        (None, None) => RingView::Overview(overview(app).await?),
+        (None, Some("repair")) => RingView::Overview(with_repair(app).await?),
+        (None, Some("slots")) => RingView::Slots(slot_table(&app.ring.layout())),
+        (None, Some(other)) => return Err(bad("show", other, "write repair or slots, or leave it out")),
+    };
+    Ok(answer::ok(&view))
 }
 
-/// `POST /cluster/ring/{id}/forget`.
+/// Forget the ring's data of a member that is gone for good.
+///
+/// The owners can then remove old deletes that it has not received. Refused with 409 if the member is alive or still
+/// belongs to the cluster. Without `force`, also refused while it owns slots. After 30 days, the cluster does this by
+/// itself.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/ring/{id}/forget", tag = "cluster", operation_id = "forgetRingMember",
+    params(("id" = Uuid, Path, description = "The member."), params::Timeout),
+    request_body(content = Option<Forget>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Ring, description = "Forgotten."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn forget(
     app: &AppState,
     request: &HttpRequest,

@@ -13,13 +13,24 @@ use muster_api::{ErrorCode, Key};
 
 use super::error::ApiError;
 use super::kv::{self, Options};
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::{self, Query};
 use super::{answer, body, caller, idempotency, txn, unless_left};
 use crate::api::AppState;
 use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
 use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
 
-/// `POST /leases`.
+/// Grant a lease.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases", tag = "leases", operation_id = "grantLease",
+    params(params::IdempotencyKey, params::Session, params::Timeout),
+    request_body = Grant,
+    responses(
+        (status = 200, body = Granted, description = "Granted."),
+        BadRequest, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
     let (Grant { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;
@@ -27,7 +38,12 @@ pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payloa
     Ok(answer::ok(&Granted { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
 }
 
-/// `POST /leases/{id}/renew`.
+/// Start the time of a lease again.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases/{id}/renew", tag = "leases", operation_id = "renewLease",
+    params(("id" = String, Path, description = "The lease."), params::Timeout),
+    responses((status = 200, body = Granted, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
+))]
 pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let id = id(raw_id)?;
     let timeout = Query::only_timeout(request)?;
@@ -35,7 +51,19 @@ pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -
     Ok(answer::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
 }
 
-/// `GET` and `HEAD /leases/{id}`.
+/// Read a lease.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/leases/{id}", tag = "leases", operation_id = "getLease",
+    params(
+        ("id" = String, Path, description = "The lease."),
+        ("start_after" = Option<String>, Query, description = "List only keys after this one."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = LeaseInfo, description = "The lease and its keys."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let id = id(raw_id)?;
@@ -54,7 +82,15 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     Ok(answer::counted(response, request, &app.outgoing)?)
 }
 
-/// `DELETE /leases/{id}`.
+/// End a lease and delete its keys.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/leases/{id}", tag = "leases", operation_id = "revokeLease",
+    params(("id" = String, Path, description = "The lease."), params::IdempotencyKey, params::Session, params::Timeout),
+    responses(
+        (status = 200, body = Revoked, description = "Revoked."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let revoke = Operation::Revoke(id(raw_id)?);
     let options = Options::only(request)?;
@@ -64,7 +100,18 @@ pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) 
     Ok(response)
 }
 
-/// `POST /locks/{name}`.
+/// Acquire a lock.
+///
+/// To retry safely, send a `lease`. With `ttl`, the call refuses an Idempotency-Key.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/locks/{name}", tag = "leases", operation_id = "lock",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    request_body = Acquire,
+    responses(
+        (status = 200, body = lease::Holder, description = "Acquired."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn lock(
     app: &AppState,
     request: &HttpRequest,
@@ -104,7 +151,15 @@ pub(super) async fn lock(
     }
 }
 
-/// `GET` and `HEAD /locks/{name}`.
+/// Read the holder of a lock.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/locks/{name}", tag = "leases", operation_id = "getHolder",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    responses(
+        (status = 200, body = lease::Holder, description = "The holder."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
 pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
     let name = name(raw_name)?;
     let timeout = Query::only_timeout(request)?;
@@ -113,7 +168,19 @@ pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str
     holder.map(held).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
 }
 
-/// `DELETE /locks/{name}?token=T`.
+/// Release a lock.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/locks/{name}", tag = "leases", operation_id = "unlock",
+    params(
+        ("name" = String, Path, description = "1 to 256 bytes."),
+        ("token" = u64, Query, description = "The fencing token."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = DeleteAnswer, description = "Released."),
+        BadRequest, NotFound, Overloaded, Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let name = name(raw_name)?;

@@ -3,16 +3,22 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use actix_web::HttpResponse;
 use actix_web::body::{BodySize, MessageBody};
+use actix_web::http::Method;
+use actix_web::{HttpRequest, HttpResponse};
 use muster_common::metrics::{CONTENT_TYPE, Latencies, Page};
 
-use super::{ROUTES, Route, Verb, layout};
+use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::responses::*;
+use super::query::Query;
+use super::{Route, layout};
 use crate::api::AppState;
 
+const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 /// One for each route, and one for paths that do not exist.
-const SERIES: usize = ROUTES.len() + 1;
+const SERIES: usize = Route::ALL.len() + 1;
 
 /// Counts responses. The label values are fixed, so a request finds its counters without a hash table.
 #[derive(Debug)]
@@ -24,7 +30,7 @@ pub(in crate::api) struct Metrics {
 
 #[derive(Debug, Default)]
 struct Series {
-    answered: [[AtomicU64; CLASSES.len()]; Verb::ALL.len()],
+    answered: [[AtomicU64; CLASSES.len()]; METHODS.len()],
     took: Latencies,
 }
 
@@ -38,10 +44,11 @@ impl Metrics {
     }
 
     /// Counts a response. `route` is `None` for a path that does not exist.
-    pub(super) fn answered(&self, route: Option<Route>, verb: Verb, response: &HttpResponse, took: Duration) {
+    pub(super) fn answered(&self, route: Option<Route>, method: &Method, response: &HttpResponse, took: Duration) {
         let series = &self.series[route.map_or(SERIES - 1, |route| route as usize)];
         let class = usize::from(response.status().as_u16() / 100).clamp(1, CLASSES.len()) - 1;
-        series.answered[verb as usize][class].fetch_add(1, Ordering::Relaxed);
+        let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(METHODS.len() - 1);
+        series.answered[method][class].fetch_add(1, Ordering::Relaxed);
         series.took.observe(took);
         if let BodySize::Sized(bytes) = response.body().size() {
             self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -54,14 +61,14 @@ impl Metrics {
     }
 
     fn collect(&self, into: &mut Page) {
-        let routes = || ROUTES.iter().map(|(_, path, _)| *path).chain(["other"]).zip(&self.series);
+        let routes = || Route::ALL.iter().map(|route| route.template()).chain(["other"]).zip(&self.series);
         let mut responses = Vec::new();
         for (route, series) in routes() {
-            for (verb, classes) in Verb::ALL.iter().zip(&series.answered) {
+            for (method, classes) in METHODS.into_iter().zip(&series.answered) {
                 for (class, count) in CLASSES.iter().zip(classes) {
                     let count = count.load(Ordering::Relaxed);
                     if count > 0 {
-                        responses.push(([route, verb.name(), class], count));
+                        responses.push(([route, method, class], count));
                     }
                 }
             }
@@ -85,8 +92,13 @@ impl Metrics {
     }
 }
 
-/// `GET /metrics`.
-pub(super) async fn get(app: &AppState) -> HttpResponse {
+/// Metrics for Prometheus.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/metrics", tag = "operation", operation_id = "metrics",
+    responses((status = 200, description = "Text format 0.0.4.", content((String = "text/plain"))), BadRequest),
+))]
+pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
     let mut page = Page::default();
     let version = [(env!("CARGO_PKG_VERSION"), 1)];
     page.gauges("muster_build_info", "Always 1. The label is the version of this node.", "version", version);
@@ -108,5 +120,5 @@ pub(super) async fn get(app: &AppState) -> HttpResponse {
     page.process();
     app.admin.collect(&mut page).await;
     layout::collect(app, &mut page).await;
-    HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode())
+    Ok(HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode()))
 }

@@ -109,6 +109,11 @@ impl<'a> Query<'a> {
         Self::parse(request.query_string()).and_then(|mut query| query.timeout()).unwrap_or(DEFAULT_TIMEOUT)
     }
 
+    /// Checks the query of a request that knows no parameters.
+    pub(super) fn none(request: &'a HttpRequest) -> Result<(), ApiError> {
+        Self::parse(request.query_string())?.finish()
+    }
+
     /// The query of a request that knows `timeout` and nothing else.
     pub(super) fn only_timeout(request: &'a HttpRequest) -> Result<Duration, ApiError> {
         let mut query = Self::parse(request.query_string())?;

@@ -21,6 +21,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::ApiError;
 use super::kv::{content_type, value_headers};
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::{Query, bad};
 use super::{answer, body, idempotency};
 use crate::api::AppState;
@@ -33,7 +35,21 @@ const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
 /// The context of a client that has read nothing: its value is added to those that are there.
 const NOTHING: &str = "none";
 
-/// `GET` and `HEAD /d/{key}`.
+/// Read a key of the ring.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/d/{key}", tag = "ring", operation_id = "getRingKey",
+    params(params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingRead),
+    responses(
+        (status = 200,
+            description = "The latest value. With `siblings=all`, all values, the latest first. In \
+                `multipart/mixed`, each is a part with its `Content-Type`. A part with `Muster-Deleted: true` stands \
+                for a delete.",
+            content((inline(Binary) = "application/octet-stream"), (Siblings = "application/json"),
+                ("multipart/mixed"), ("*/*")),
+            headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
+        BadRequest, NotFound, TooLarge, Overloaded, Internal, Unavailable,
+    ),
+))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = allowed(app, request, raw_key, Access::Read)?;
     let mut query = Query::parse(request.query_string())?;
@@ -107,7 +123,17 @@ fn parts(versions: &[Version]) -> HttpResponse {
     response
 }
 
-/// `GET` and `HEAD /d`.
+/// List keys of the ring.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/d", tag = "ring", operation_id = "listRingKeys",
+    params(params::RingListing),
+    responses(
+        (status = 200, body = RingKeys,
+            description = "One page of keys that have a value, in byte order. Those of the last seconds may be \
+                missing."),
+        BadRequest, Overloaded,
+    ),
+))]
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let limit = query.page()?;
@@ -133,7 +159,22 @@ fn allowed(app: &AppState, request: &HttpRequest, raw_key: &str, access: Access)
     Ok(key.to_str()?.to_owned())
 }
 
-/// `PUT` and `POST /d/{key}`.
+/// Write a key of the ring.
+#[cfg_attr(test, utoipa::path(
+    method(put, post), path = "/d/{key}", tag = "ring", operation_id = "putRingKey",
+    params(params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingWriteHeaders, params::RingWrite),
+    request_body(
+        description = "The value: any bytes. The node takes any `Content-Type`, and returns it to readers.",
+        content((inline(Binary) = "application/octet-stream")),
+    ),
+    responses(
+        (status = 200, body = RingWritten,
+            description = "Written. A majority of the owners has it on disk, unless `consistency` says otherwise.",
+            headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
+        BadRequest, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable,
+        Timeout,
+    ),
+))]
 pub(super) async fn put(
     app: &AppState,
     request: &HttpRequest,
@@ -149,7 +190,17 @@ pub(super) async fn put(
     write(app, key, Some(value), content_type, options).await
 }
 
-/// `DELETE /d/{key}`.
+/// Delete a key of the ring.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/d/{key}", tag = "ring", operation_id = "deleteRingKey",
+    params(params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingWriteHeaders, params::RingWrite),
+    responses(
+        (status = 200, body = RingWritten,
+            description = "Written. A majority of the owners has it on disk, unless `consistency` says otherwise.",
+            headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
+        BadRequest, Conflict, TooLarge, Overloaded, Internal, Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = allowed(app, request, raw_key, Access::Write)?;
     let options = write_options(request, key.as_str())?;

@@ -13,12 +13,23 @@ use muster_api::txn::{
 
 use super::error::ApiError;
 use super::kv::{self, Options};
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::{answer, body, caller, lease, query};
 use crate::api::AppState;
 use crate::api::state::WriteLimits;
 use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
-/// `POST /txn`.
+/// Run a transaction.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/txn", tag = "kv", operation_id = "txn",
+    params(params::IdempotencyKey, params::Session, params::Timeout),
+    request_body = muster_api::txn::Txn,
+    responses(
+        (status = 200, body = TxnAnswer, description = "One of the branches ran."),
+        BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
     let longest = app.max_request_size() / 3 * 4;

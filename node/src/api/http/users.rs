@@ -9,8 +9,11 @@ use muster_api::users::{
     Change, ROOT, Scope, Token, TokenRequest, {self as json},
 };
 use muster_api::{ErrorCode, Key};
+use serde::Serialize;
 
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::{self, Query};
 use super::{answer, body, caller};
 use crate::api::AppState;
@@ -23,9 +26,26 @@ const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// 16 KiB hold a permission with two of the longest keys, however they are escaped.
 const MAX_CHANGE: usize = 16 << 10;
 
-/// `GET` and `HEAD /users`.
+/// Answer to `POST /users`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct UsersChanged {
+    /// Whether requests need a user.
+    enabled: bool,
+}
+
+/// List users and roles.
+///
+/// Without the role `root`, the answer has only the asking user and that user's roles.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/users", tag = "users", operation_id = "users",
+    responses(
+        (status = 200, body = muster_api::users::Users, description = "The users and roles."),
+        BadRequest, Overloaded,
+    ),
+))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    Query::parse(request.query_string())?.finish()?;
+    Query::none(request)?;
     app.gate.catch_up().await;
     let caller = caller(request);
     let all = app.gate.users();
@@ -44,7 +64,16 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     }))
 }
 
-/// `POST /users`.
+/// Change a user or a role.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/users", tag = "users", operation_id = "changeUsers",
+    params(params::Timeout),
+    request_body = Change,
+    responses(
+        (status = 200, body = UsersChanged, description = "Changed."),
+        BadRequest, NotFound, Conflict, Unavailable, Timeout,
+    ),
+))]
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
     let caller = caller(request);
@@ -93,10 +122,17 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         Change::Enable(enabled) => vec![UserChange::Enable(enabled)],
     };
     app.gate.change(&caller, changes, timeout).await?;
-    Ok(answer::ok(&serde_json::json!({ "enabled": app.gate.is_enabled() })))
+    Ok(answer::ok(&UsersChanged { enabled: app.gate.is_enabled() }))
 }
 
-/// `POST /login`.
+/// Exchange a password for a token.
+///
+/// The request needs `Authorization: Basic`.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/login", tag = "users", operation_id = "login",
+    request_body = TokenRequest,
+    responses((status = 200, body = Token, description = "The token."), BadRequest, Conflict),
+))]
 pub(super) async fn login(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     Query::only_timeout(request)?;
     let (TokenRequest { ttl }, _share) = body::json(app, request, payload, body::SHORT).await?;

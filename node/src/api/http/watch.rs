@@ -29,6 +29,8 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::ApiError;
+#[cfg(test)]
+use super::openapi::{params, responses::*};
 use super::query::{self, Query};
 use super::{answer, caller, kv};
 use crate::api::AppState;
@@ -50,7 +52,34 @@ const USUAL_EVENT: usize = 512;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// `GET /watch`.
+/// Watch a key, a prefix or a range.
+///
+/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision` and `leader`. `id` is a
+/// revision whose events are complete. The stream ends after `compacted` or `error`, which carry an ErrorBody.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/watch", tag = "kv", operation_id = "watch",
+    params(
+        ("key" = Option<String>, Query, description = "One key."),
+        ("prefix" = Option<String>, Query, description = "The keys with this prefix."),
+        ("start" = Option<String>, Query, description = "The keys from this one on."),
+        ("end" = Option<String>, Query, description = "The keys before this one."),
+        ("from" = Option<u64>, Query,
+            description = "The first revision, at most the latest plus one. Default: the next write."),
+        ("Last-Event-ID" = Option<u64>, Header, nullable = false,
+            description = "Resume after this revision. It overrides `from`."),
+        ("previous" = Option<bool>, Query, description = "Include the key before each change."),
+        ("progress" = Option<String>, Query,
+            description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
+        ("wait" = Option<String>, Query,
+            description = "A long poll: answer with JSON after the first events, or after this time (1m at most)."),
+        params::Freshness, params::Timeout,
+    ),
+    responses(
+        (status = 200, description = "A stream of events. With `wait`, the first events as JSON.",
+            content((Events = "application/json"), (String = "text/event-stream"))),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
 pub(super) async fn get(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     match start(app, request).await {
         // After any status but 200, a browser gives up and tells the page nothing.

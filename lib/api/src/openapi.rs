@@ -1,0 +1,99 @@
+//! The parts that the OpenAPI descriptions of the node and the registry share. Only their tests enable this module.
+//!
+//! The doc comments of this crate's types become the descriptions of their schemas. So they state limits as numbers.
+
+use std::collections::BTreeSet;
+
+use utoipa::ToSchema;
+use utoipa::openapi::path::{Operation, PathItem};
+use utoipa::openapi::{Info, LicenseBuilder, OpenApi, RefOr, Response, Schema};
+use uuid::Uuid;
+
+/// The rules of the listener, which both servers use.
+const COMMON_RULES: &str = "\
+    Methods that are not listed are answered with 405, and other paths with 404. \
+    Every response carries `Cache-Control: no-store`. \
+    A web page of another site may not change anything, and a server on loopback refuses host names that are not its \
+    own. Both are answered with 403 and the code `forbidden`. \
+    A request that cannot be parsed is answered with a bare 400, 408 or 431, and the connection is closed.";
+
+// utoipa takes each type with the name `Value` for any JSON, so fields of `kv::Value` name this type instead.
+/// Bytes in base64: the standard alphabet, with padding.
+#[derive(Debug, ToSchema)]
+#[schema(content_encoding = "base64")]
+pub struct Base64(pub String);
+
+// utoipa cannot describe a flattened `Option`.
+/// The fields of a founding record. They are absent if there is no record.
+#[derive(Debug, ToSchema)]
+pub struct OptionalFounding {
+    /// The cluster's id.
+    #[schema(nullable = false)]
+    pub cluster_id: Option<Uuid>,
+    /// The founder.
+    #[schema(nullable = false)]
+    pub founder: Option<Uuid>,
+}
+
+/// Completes the description that utoipa has derived from the handlers of a server.
+///
+/// The server replaces the version `VERSION` when it answers, so that a release does not change the file.
+pub fn complete(api: &mut OpenApi, title: &str, introduction: &str) {
+    api.info = Info::new(title, "VERSION");
+    api.info.description = Some(format!("{introduction}\n\n{COMMON_RULES}"));
+    let license = env!("CARGO_PKG_LICENSE");
+    api.info.license = Some(LicenseBuilder::new().name(license).identifier(Some(license)).build());
+    for path in api.paths.paths.values_mut() {
+        distinguish_head(path);
+        distinguish_post(path);
+    }
+    // No server sends `ErrorCode::Other`.
+    if let Some(components) = &mut api.components
+        && let Some(RefOr::T(Schema::Object(schema))) = components.schemas.get_mut("ErrorCode")
+        && let Some(codes) = &mut schema.enum_values
+    {
+        codes.retain(|code| code != "other");
+    }
+}
+
+/// The operations of a path, each with its method.
+pub fn operations(path: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut Operation)> {
+    let PathItem { get, head, put, post, delete, .. } = path;
+    let all = [("GET", get), ("HEAD", head), ("PUT", put), ("POST", post), ("DELETE", delete)];
+    all.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
+}
+
+/// All described calls, such as `GET /kv/{key}`.
+pub fn calls(api: OpenApi) -> BTreeSet<String> {
+    let mut calls = BTreeSet::new();
+    for (template, mut path) in api.paths.paths {
+        calls.extend(operations(&mut path).map(|(method, _)| format!("{method} {template}")));
+    }
+    calls
+}
+
+/// HEAD has the handler of GET, but needs its own id and has no bodies.
+fn distinguish_head(path: &mut PathItem) {
+    let Some(head) = &mut path.head else { return };
+    if let Some(id) = &mut head.operation_id {
+        id[..1].make_ascii_uppercase();
+        id.insert_str(0, "head");
+    }
+    head.summary.get_or_insert_default().push_str(" Headers only.");
+    for response in head.responses.responses.values_mut() {
+        match response {
+            RefOr::T(response) => response.content.clear(),
+            RefOr::Ref(_) => *response = Response::new("As for GET, without the body.").into(),
+        }
+    }
+}
+
+/// A POST with the handler of PUT needs its own id.
+fn distinguish_post(path: &mut PathItem) {
+    if path.post == path.put
+        && let Some(post) = &mut path.post
+    {
+        post.operation_id = post.operation_id.take().map(|id| id.replacen("put", "post", 1));
+        post.summary.get_or_insert_default().push_str(" The same as PUT.");
+    }
+}

@@ -1,0 +1,128 @@
+//! Generates `node/openapi.json`.
+
+use std::collections::BTreeSet;
+
+use muster_api::openapi::{calls, complete, operations};
+use muster_test_support::transcript;
+use serde_json::Value;
+use utoipa::OpenApi;
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{self, Components, Ref, RefOr, Schema};
+
+use super::responses;
+use crate::api::gate::Level;
+use crate::api::http::routes::{Operations, Route};
+
+const INTRODUCTION: &str = "\
+    A replicated key/value store. Every node takes writes and forwards them to the leader. \
+    Every node answers reads, and the client chooses how fresh they are. \
+    Unknown and repeated query parameters are refused. A `+` in a query is a space. \
+    Once the cluster has users, a request without a valid one is answered with 401 and `unauthenticated`. \
+    A user who lacks a permission gets 403 and `forbidden`.";
+
+#[derive(OpenApi)]
+#[openapi(
+    servers((url = "/")),
+    security((), ("password" = []), ("token" = []), ("certificate" = [])),
+    tags(
+        (name = "kv", description = "The log keyspace."),
+        (name = "leases", description = "Leases and locks."),
+        (name = "ring",
+            description = "The ring keyspace. A majority of a key's owners reads and writes it, without a leader."),
+        (name = "cluster", description = "The state of the cluster, and changes to it."),
+        (name = "operation", description = "For operators."),
+        (name = "users", description = "Users, roles and tokens."),
+        (name = "etcd", description = "etcd's API. The same port also serves it over gRPC."),
+    ),
+    components(schemas(muster_api::ErrorBody, muster_api::watch::Progress)),
+)]
+struct Frame;
+
+fn generate() -> openapi::OpenApi {
+    let mut api = Frame::openapi().merge_from(Operations::openapi());
+    let components = api.components.as_mut().unwrap();
+    responses::register(components);
+    name_variants(components);
+    components.add_security_schemes_from_iter([
+        ("password", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic))),
+        ("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer))),
+        ("certificate", SecurityScheme::MutualTls { description: None, deprecated: None, extensions: None }),
+    ]);
+    for (template, path) in &mut api.paths.paths {
+        let (route, _) = Route::of(template).expect("a described path has a route");
+        for (method, operation) in operations(path) {
+            if route.methods().contains(&(method, Level::Anyone)) && route != Route::Gateway {
+                operation.security = Some(Vec::new());
+            }
+            refuse_null_body(operation);
+            for response in operation.responses.responses.values_mut() {
+                if let RefOr::T(response) = response {
+                    responses::link_headers(response);
+                }
+            }
+        }
+    }
+    complete(&mut api, "Muster, client port of a node", INTRODUCTION);
+    api
+}
+
+/// Gives each variant with data its own schema: `put` of `Operation` becomes `PutOperation`. Generated clients use these
+/// names, and openapi-python-client 0.29 fails on an unnamed variant that contains an object.
+fn name_variants(components: &mut Components) {
+    let mut named = Vec::new();
+    for (parent, schema) in &mut components.schemas {
+        let RefOr::T(Schema::OneOf(choice)) = schema else { continue };
+        for variant in &mut choice.items {
+            let RefOr::T(Schema::Object(object)) = variant else { continue };
+            let [tag] = &object.required[..] else { continue };
+            let mut name: String = tag.split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+            name.push_str(parent);
+            object.max_properties = Some(1);
+            let reference = Ref::from_schema_name(&name).into();
+            named.push((name, std::mem::replace(variant, reference)));
+        }
+    }
+    components.schemas.extend(named);
+}
+
+/// An optional body may be absent, but not `null`. utoipa allows both.
+fn refuse_null_body(operation: &mut Operation) {
+    if let Some(RefOr::T(body)) = &mut operation.request_body
+        && let Some(RefOr::T(content)) = body.content.get_mut("application/json")
+        && let Some(RefOr::T(Schema::OneOf(choice))) = &content.schema
+    {
+        content.schema = choice.items.iter().find(|item| matches!(item, RefOr::Ref(_))).cloned();
+    }
+}
+
+#[test]
+fn the_file_is_current() {
+    let text = generate().to_pretty_json().unwrap() + "\n";
+    transcript::assert_matches(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), &text);
+}
+
+#[test]
+fn the_described_calls_are_the_routed_ones() {
+    let mut routed = BTreeSet::new();
+    for route in Route::ALL {
+        routed.extend(route.methods().iter().map(|(method, _)| format!("{method} {}", route.template())));
+    }
+    assert_eq!(calls(generate()), routed);
+}
+
+#[test]
+fn every_reference_has_a_target() {
+    let whole = serde_json::to_value(generate()).unwrap();
+    let mut open = vec![&whole];
+    while let Some(value) = open.pop() {
+        if let Some(Value::String(target)) = value.get("$ref") {
+            assert!(whole.pointer(target.trim_start_matches('#')).is_some(), "{target}");
+        }
+        match value {
+            Value::Object(object) => open.extend(object.values()),
+            Value::Array(items) => open.extend(items),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+}

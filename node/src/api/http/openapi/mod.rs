@@ -1,0 +1,35 @@
+//! `/openapi.json`: the description of the client port.
+//!
+//! ```text
+//! types in lib/api + attributes of the handlers --(utoipa, in a test)--> node/openapi.json --> the program
+//! ```
+//!
+//! So a build of the node does not compile the generator. The test fails if the file is stale.
+
+#[cfg(test)]
+mod document;
+#[cfg(test)]
+pub(super) mod params;
+#[cfg(test)]
+pub(super) mod responses;
+
+use actix_web::{HttpRequest, HttpResponse};
+
+#[cfg(test)]
+use self::responses::*;
+use super::answer;
+use super::error::ApiError;
+use super::query::Query;
+
+const DESCRIPTION: &str = include_str!("../../../../openapi.json");
+
+/// This description.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/openapi.json", tag = "operation", operation_id = "description",
+    responses((status = 200, body = Object, description = "OpenAPI 3.1."), BadRequest, Overloaded),
+))]
+pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    let text = DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1);
+    Ok(HttpResponse::Ok().content_type(answer::JSON).body(text))
+}
