@@ -241,7 +241,7 @@ fn count_with_a_log(store: &mut Cluster) -> Verdict {
     expect(
         visits == "60",
         format!("The clients added 1 sixty times, and the value is `{visits}`."),
-        "only the leader may add. It must count the entries at the end of its log, even if they are not committed yet.",
+        "only the leader may add. It must count the entries at the end of its log, even if no majority has them yet.",
     )?;
     Ok("The log puts all changes in one order, and each builds on the one before it.")
 }
@@ -513,6 +513,11 @@ fn count_without_a_leader(store: &mut Cluster) -> Verdict {
     println!("# Each node has a client that writes to `page`, and does so 20 times.");
     at_once(&VOTERS, 20, |name| drop(store.send(name, "PUT", "/d/page", "hello")));
     let writes = store.get("n1", "/count/page");
+    expect(
+        writes != "not found",
+        "`n1` does not know the path `/count/page`.",
+        "`answer` in `src/node.rs` must pass `count` on to `answer_ring` in `src/ring.rs`, which must answer it.",
+    )?;
     expect(
         writes == "60",
         format!("The clients wrote 60 times, and `n1` answered `{writes}`."),
