@@ -10,7 +10,7 @@ use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
 
-use crate::child::{self, GRACE, Running, Signals};
+use crate::child::{GRACE, Running, Signals};
 use crate::failure::{Failure, Status};
 
 /// Run a command while holding a lock
@@ -70,10 +70,11 @@ impl Lock {
 
     /// Runs the command, passes signals on to it, and stops it if the lock is lost.
     async fn supervise(&self, lock: &muster_client::http::Lock, signals: &mut Signals) -> Result<(), Failure> {
-        let mut command = child::command(&self.command);
-        command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
-        command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
-        let mut running = Running::start(&mut command)?;
+        let started = Running::start(&self.command, |command| {
+            command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
+            command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
+        });
+        let mut running = started.map_err(|error| Failure::new(Status::NoProgram, error.to_string()))?;
         let grace = GRACE.min(self.ttl.0 / 4);
         let ended = tokio::select! {
             ended = running.wait(signals) => Some(ended?),

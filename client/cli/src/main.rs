@@ -124,8 +124,6 @@ enum Command {
     Wait(wait::Wait),
     Ready(ready::Ready),
     Up(up::Up),
-    #[command(hide = true)]
-    Tied(up::Tied),
     Bench(bench::Bench),
     Completions(completions::Completions),
 }
@@ -186,7 +184,6 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Wait(wait) => wait.run(&connect, output).await,
         Command::Ready(ready) => ready.run(&connect, output).await,
         Command::Up(up) => up.run(connect.cluster(), output).await,
-        Command::Tied(tied) => tied.run(),
         Command::Bench(bench) => bench.run(&client()?, &connect.credentials()?, output).await,
         Command::Completions(completions) => completions.run(Cli::command()),
     }

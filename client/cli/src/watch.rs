@@ -12,8 +12,8 @@ use muster_client::api::Key;
 use muster_client::api::watch::{Event, EventKind};
 use tokio::io::AsyncWriteExt;
 
-use crate::child::{self, GRACE, Running, Signals};
-use crate::failure::Failure;
+use crate::child::{GRACE, Running, Signals};
+use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// Print each change of a key or a prefix, or run a command for it
@@ -90,10 +90,12 @@ async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result
     let revision = event.revision();
     // A variable cannot hold a zero byte.
     let key = event.item.key.as_bytes().split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
-    let mut command = child::command(words);
-    command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", kind(event));
-    command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
-    let mut running = Running::start(&mut command)?;
+    let resume = format!("To start again with all changes of this revision, add --from {revision}.");
+    let started = Running::start(words, |command| {
+        command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", kind(event));
+        command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
+    });
+    let mut running = started.map_err(|error| Failure::new(Status::NoProgram, format!("{error}\n{resume}")))?;
     let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
     let feed = async {
         if let Some(mut input) = input {
@@ -103,7 +105,6 @@ async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result
         std::future::pending().await
     };
     let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
-    let resume = format!("To start again with all changes of this revision, add --from {revision}.");
     if let Some(signal) = running.signal {
         running.stop(GRACE).await;
         return Err(Failure::of_signal(signal, format!("the command was interrupted\n{resume}")));

@@ -117,7 +117,9 @@ pub(super) fn nodes_in(dir: &Path) -> u8 {
 
 /// Finds a program in this one's folder or on the `PATH`.
 pub(crate) fn program(name: &str) -> Result<PathBuf, Failure> {
-    let beside = std::env::current_exe().ok().and_then(|this| this.parent().map(Path::to_owned));
+    // macOS does not resolve a symbolic link to this program.
+    let this = std::env::current_exe().and_then(std::fs::canonicalize);
+    let beside = this.ok().and_then(|this| this.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = beside.into_iter().chain(std::env::split_paths(&path));
     folders.map(|folder| folder.join(name)).find(|candidate| candidate.is_file()).ok_or_else(|| {

@@ -11,7 +11,6 @@ use std::time::Duration;
 use clap::Args;
 use layout::Layout;
 pub(crate) use layout::program;
-pub(crate) use process::Tied;
 use process::{Child, Ended};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,38 +1,16 @@
 //! A child process. It has its own process group, so that ctrl-C reaches only this program, which then stops the
 //! children in order.
 
-use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::future::Future;
-use std::os::unix::process::CommandExt;
 use std::process::{ExitStatus, Stdio};
 
-use clap::Args;
 use futures_util::future::{join_all, select_all};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::Signal;
 
 use super::layout::Place;
+use crate::child::Watchdog;
 use crate::failure::{Failure, Status};
-
-/// Run a program that ends when its parent does
-///
-/// `up`, `lock` and `watch` start their processes through this command, so that these end even after SIGKILL. Only the
-/// new process itself can ask the kernel for that without unsafe code.
-#[derive(Debug, Args)]
-pub(crate) struct Tied {
-    #[arg(required = true, last = true)]
-    command: Vec<OsString>,
-}
-
-impl Tied {
-    /// Returns only if the program cannot be started.
-    pub(crate) fn run(self) -> Result<(), Failure> {
-        set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
-        let Some((program, args)) = self.command.split_first() else { return Ok(()) };
-        let error = std::process::Command::new(program).args(args).exec();
-        Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
-    }
-}
 
 /// A process that was started.
 #[derive(Debug)]
@@ -40,6 +18,7 @@ pub(super) struct Child<'a> {
     pub(super) place: &'a Place,
     pub(super) pid: u32,
     process: tokio::process::Child,
+    watchdog: Watchdog,
     /// Whether its end was reported.
     ended: bool,
 }
@@ -54,9 +33,8 @@ pub(super) struct Ended<'a> {
 impl<'a> Child<'a> {
     pub(super) fn start(place: &'a Place) -> Result<Self, Failure> {
         let log = OpenOptions::new().create(true).append(true).open(&place.log)?;
-        let process = tokio::process::Command::new(std::env::current_exe()?)
-            .args(["tied", "--"])
-            .arg(&place.program)
+        let mut watchdog = Watchdog::start();
+        let process = tokio::process::Command::new(&place.program)
             .args(&place.args)
             // That file has the flags of this program. All other variables apply to the children too.
             .env_remove("MUSTER_CONFIG")
@@ -69,8 +47,10 @@ impl<'a> Child<'a> {
         let process = process.map_err(|error| {
             Failure::new(Status::Failed, format!("{} cannot be started: {error}", place.program.display()))
         })?;
-        let pid = process.id().unwrap_or_default();
-        Ok(Self { place, pid, process, ended: false })
+        let pid =
+            process.id().ok_or_else(|| Failure::new(Status::Failed, format!("{} has no process id", place.name)))?;
+        watchdog.guard(pid);
+        Ok(Self { place, pid, process, watchdog, ended: false })
     }
 
     /// Sends SIGTERM.
@@ -87,6 +67,7 @@ impl<'a> Child<'a> {
             Ok(status) => describe(status),
             Err(error) => error.to_string(),
         };
+        self.watchdog.dismiss();
         Ended { place: self.place, how }
     }
 }
@@ -128,5 +109,6 @@ pub(super) async fn all_ended(mut children: Vec<Child<'_>>, impatient: impl Futu
     for child in &mut children {
         // Every acknowledged write is on disk.
         let _ = child.process.kill().await;
+        child.watchdog.dismiss();
     }
 }
