@@ -49,6 +49,7 @@ async fn a_node_is_asked_to_wait_for_a_minute_at_most() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a full listen queue to drop connections silently")]
 async fn without_a_connection_a_write_is_not_applied() {
     // A listener with a full queue does not answer new connections, like a node that is cut off.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();

@@ -16,7 +16,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let flags = muster_node::flags::parse();
+    #[cfg(target_os = "linux")]
     small_pages();
+    // The storage opens its files before the client port does, and macOS allows only 256 at first.
+    muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info);
     match &flags.command {
@@ -43,6 +46,7 @@ fn exit(result: Result<(), impl Display>) -> ExitCode {
 
 /// Turns huge pages off, if the system allows it. With them, each thread's stack would take 2 MiB of memory, and the
 /// heap twice as much as without.
+#[cfg(target_os = "linux")]
 fn small_pages() {
     let _: Result<_, _> = rustix::thread::disable_transparent_huge_pages(true);
 }

@@ -32,7 +32,12 @@ impl Uptime {
 
 #[cfg(not(simulated))]
 fn clock() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(target_os = "linux")]
+    let id = rustix::time::ClockId::Boottime;
+    // On macOS, this clock counts during sleep. `Instant` uses another clock there.
+    #[cfg(target_os = "macos")]
+    let id = rustix::time::ClockId::Monotonic;
+    let time = rustix::time::clock_gettime(id);
     // The clock never shows a time before the start.
     Duration::try_from(time).unwrap_or_default()
 }

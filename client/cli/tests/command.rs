@@ -186,6 +186,7 @@ async fn a_closed_output_is_no_error() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_full_output_does_not_hide_the_write() {
     let node = StandIn::start(|_| stand_in::put(3)).await;
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();

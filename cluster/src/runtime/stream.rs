@@ -33,7 +33,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time without an acknowledgement, the system closes the connection. Otherwise a connection to a machine
 /// without power could stay open for 15 minutes, or for ever if it is idle. A peer may also stop reading while its disk
 /// is busy, and must not lose its connections for that.
-#[cfg(not(simulated))]
+#[cfg(all(not(simulated), any(target_os = "linux", target_os = "android")))]
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of unsent bytes at which the system accepts no more: 16 KiB. On a slow link, a write could otherwise wait

@@ -19,6 +19,7 @@ async fn bind_without_datagrams() -> (UdpSocket, TcpListener) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs more than one loopback address")]
 async fn a_member_without_datagrams_stays_in_the_cluster() {
     let nodes = start_all(2).await;
     let (udp, tcp) = bind_without_datagrams().await;

@@ -109,6 +109,7 @@ async fn streams_are_refused_while_the_queue_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs more than one loopback address")]
 async fn connections_without_a_preface_are_limited_per_address() {
     let limits =
         Limits { handshakes_per_address: 2, handshake_timeout: Duration::from_millis(300), ..Limits::default() };
@@ -135,6 +136,7 @@ async fn connections_without_a_preface_are_limited_per_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs more than one loopback address")]
 async fn silent_connections_do_not_lock_members_out() {
     // The handshakes do not time out during the test.
     let limits = Limits { handshakes: 8, handshake_timeout: Duration::from_secs(60), ..Limits::default() };

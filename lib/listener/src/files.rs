@@ -5,16 +5,21 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files to the hard limit (`ulimit -n`), and returns how many connections each of
-/// `workers` may have: `most`, or fewer if the limit is too low for them and for `own` files.
+/// macOS reports no hard limit, but enforces one that depends on the machine. Its manual says to ask for `OPEN_MAX`.
+const OPEN_MAX: u64 = 10_240;
+
+/// Raises the soft limit of open files (`ulimit -n`) to the hard limit. If the system refuses, the old limit stays.
+pub fn raise_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(OPEN_MAX);
+    limit.current = limit.current.map(|current| current.max(wanted));
+    let _: Result<_, _> = setrlimit(Resource::Nofile, limit);
+}
+
+/// Returns how many connections each of `workers` may have: `most`, or fewer if the limit of open files is too low for
+/// them and for `own` files.
 pub(crate) fn connections_per_worker(most: usize, workers: usize, own: usize) -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let mut raised = limit;
-    raised.current = limit.maximum;
-    let open = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
-        Err(_) => limit.current,
-    };
+    let open = getrlimit(Resource::Nofile).current;
     // `None` is no limit.
     let Some(open) = open.map(|open| usize::try_from(open).unwrap_or(usize::MAX)) else { return most };
     let each = share(open, workers, own);

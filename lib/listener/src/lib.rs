@@ -39,7 +39,7 @@ use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, Holder, NoRoom, Remote, Share};
 pub use endless::{TooManyStreams, endless};
-pub use files::can_open;
+pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;
 use guard::Guard;
 pub use http2::{Grpc, send, unless_reset};
@@ -117,6 +117,7 @@ where
 {
     let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
     let workers = limits.workers.unwrap_or_else(cores);
+    raise_file_limit();
     limits.connections_per_worker =
         files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
     can_open(workers)?;

@@ -102,7 +102,8 @@ pub(super) fn mebibyte(text: &str) -> Result<Size, String> {
 
 /// The host's name, changed where it is not valid as the name of a node.
 pub(super) fn host_name() -> String {
-    let told = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let system = rustix::system::uname();
+    let told = system.nodename().to_str().unwrap_or_default();
     let mut fit: String = told.trim().chars().filter(|c| !c.is_control()).collect();
     while fit.len() > MAX_NAME {
         fit.pop();

@@ -31,6 +31,7 @@ mod tests {
     fn loopback_is_ours_and_a_documentation_address_is_not() {
         let loopback: IpAddr = "127.0.0.1".parse().unwrap();
         assert!(is_own(loopback));
+        #[cfg(target_os = "linux")]
         assert!(is_own("127.0.1.1".parse().unwrap()));
         assert!(!is_own("192.0.2.1".parse().unwrap()) && !is_own("2001:db8::1".parse().unwrap()));
         assert_eq!(towards("127.0.0.1:9".parse().unwrap()), Some(loopback));

@@ -476,6 +476,8 @@ pub(crate) fn in_place<T>(run: impl FnOnce() -> T) -> T {
 
 /// Lowers the priority of the calling thread, so that requests run first. If that fails, the priority stays as it is.
 fn low_priority() {
+    // On other systems, this call would slow down the whole process.
+    #[cfg(target_os = "linux")]
     let _: Result<_, _> = rustix::process::nice(10);
 }
 

@@ -195,6 +195,7 @@ fn a_snapshot_leaves_space_for_the_state_in_use() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 fn an_install_without_space_marks_the_engine_in_use() {
     let from = tempfile::tempdir().unwrap();
     let to = tempfile::tempdir().unwrap();

@@ -591,6 +591,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn a_lookup_reads_little_of_a_large_table() {
         const ROWS: u32 = 100_000;
         let dir = tempfile::tempdir().unwrap();
