@@ -7,14 +7,20 @@ use std::fmt::Display;
 use std::io::Write;
 use std::process::ExitCode;
 
+use clap::CommandFactory;
 use log::error;
-use muster_node::flags::Command;
+use muster_node::flags::{Command, Flags};
 
 /// The C library's allocator keeps freed memory of short bursts and contends between worker threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    // The manual must not show the name of the host that wrote it.
+    let documented = || Flags::command().mut_arg("name", |name| name.hide_default_value(true));
+    if let Some(status) = muster_common::manual::write_if_asked(documented) {
+        return status;
+    }
     let flags = muster_node::flags::parse();
     #[cfg(target_os = "linux")]
     small_pages();

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::process::ExitCode;
 
+use clap::CommandFactory;
 use muster_registry::flags::Flags;
 use muster_registry::startup;
 
@@ -11,6 +12,9 @@ use muster_registry::startup;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(status) = muster_common::manual::write_if_asked(Flags::command) {
+        return status;
+    }
     let flags: Flags = muster_common::flags::parse();
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info);

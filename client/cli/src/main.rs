@@ -47,7 +47,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use connect::Connect;
 use failure::Failure;
 use muster_client::api::Key;
-use muster_common::{flags, logging};
+use muster_common::{flags, logging, manual};
 use output::Format;
 
 macro_rules! exit_statuses {
@@ -134,6 +134,9 @@ fn key() -> impl TypedValueParser<Value = Key> {
 }
 
 fn main() -> ExitCode {
+    if let Some(status) = manual::write_if_asked(Cli::command) {
+        return status;
+    }
     let cli: Cli = flags::parse();
     logging::start(log::LevelFilter::Warn);
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {

@@ -5,6 +5,8 @@ pub mod checksum;
 pub mod flags;
 #[cfg(feature = "program")]
 pub mod logging;
+#[cfg(feature = "program")]
+pub mod manual;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 pub mod tls;

@@ -1,0 +1,70 @@
+//! Writes a program's manual pages and shell completions, for `deploy/package`.
+//!
+//! ```text
+//! $ muster-node --write-manual share
+//! share/man/man1/muster-node.1, and a page for each subcommand
+//! share/bash-completion/completions/muster-node.bash
+//! share/fish/vendor_completions.d/muster-node.fish
+//! share/zsh/site-functions/_muster-node
+//! ```
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::ExitCode;
+use std::{env, fs};
+
+use clap::Command;
+use clap_complete::{Generator, Shell};
+
+/// The folders below `share` in which the shells look for completions.
+const COMPLETIONS: [(Shell, &str); 3] = [
+    (Shell::Bash, "bash-completion/completions"),
+    (Shell::Fish, "fish/vendor_completions.d"),
+    (Shell::Zsh, "zsh/site-functions"),
+];
+
+/// If the command line is `--write-manual DIR`, writes the files and returns the program's exit status.
+///
+/// Only packagers need this flag, so it is not among the flags of `command`.
+pub fn write_if_asked(command: fn() -> Command) -> Option<ExitCode> {
+    let args = Vec::from_iter(env::args_os());
+    let dir = match &args[..] {
+        [_, flag, dir] if flag == "--write-manual" => Path::new(dir),
+        _ => return None,
+    };
+    if let Err(error) = write(command(), dir) {
+        let _: Result<_, _> = writeln!(io::stderr(), "cannot write the manual to {}: {error}", dir.display());
+        return Some(ExitCode::FAILURE);
+    }
+    Some(ExitCode::SUCCESS)
+}
+
+fn write(mut command: Command, dir: &Path) -> io::Result<()> {
+    let pages = dir.join("man/man1");
+    fs::create_dir_all(&pages)?;
+    clap_mangen::generate_to(command.clone(), pages)?;
+    let name = command.get_name().to_owned();
+    for (shell, folder) in COMPLETIONS {
+        // The generator panics if it cannot write, so it writes to memory first.
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut command, &name, &mut script);
+        let folder = dir.join(folder);
+        fs::create_dir_all(&folder)?;
+        fs::write(folder.join(shell.file_name(&name)), script)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subcommands_get_pages_and_completions() {
+        let dir = tempfile::tempdir().unwrap();
+        write(Command::new("probe").subcommand(Command::new("launch")), dir.path()).unwrap();
+        for file in ["man/man1/probe.1", "man/man1/probe-launch.1", "zsh/site-functions/_probe"] {
+            assert!(fs::read_to_string(dir.path().join(file)).unwrap().contains("launch"), "{file}");
+        }
+    }
+}
