@@ -101,7 +101,7 @@ impl ReadIndex {
     /// Notes that a point has been applied here.
     pub(crate) fn applied(&self, point: Point) {
         let asked = point.asked.since_start().as_micros();
-        self.proof.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Relaxed);
+        self.proof.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Release);
     }
 
     /// The moment up to which all acknowledged writes have been applied here; `None` without a proof. Also has the
@@ -114,7 +114,8 @@ impl ReadIndex {
     }
 
     fn last_proof(&self) -> Option<Uptime> {
-        let fresh_at = self.proof.fresh_at.load(Ordering::Relaxed).checked_sub(1)?;
+        // A reader that sees the proof must also see the writes that were applied before it.
+        let fresh_at = self.proof.fresh_at.load(Ordering::Acquire).checked_sub(1)?;
         Some(Uptime::new(Duration::from_micros(fresh_at)))
     }
 
@@ -126,7 +127,8 @@ impl ReadIndex {
 
     /// Whether this node has caught up with the cluster since its start.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.proof.fresh_at.load(Ordering::Relaxed) != 0
+        // A reader that sees the proof must also see the writes that were applied before it.
+        self.proof.fresh_at.load(Ordering::Acquire) != 0
     }
 
     /// An upper bound on how stale the data is; `None` without a proof.
