@@ -8,10 +8,11 @@
 FROM rust:1-bookworm AS builder
 WORKDIR /src
 COPY . .
-# The images are empty, so the C library has to be linked into the binaries.
-RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --bins \
-        --target x86_64-unknown-linux-gnu -p muster-node -p muster-registry -p muster-cli \
-    && docker/stage target/x86_64-unknown-linux-gnu/release /out
+# The images are empty, so the C library has to be linked into the binaries. With --target, that flag spares the macros.
+RUN target=$(rustc --print host-tuple) \
+    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile dist --locked --target "$target" \
+        -p muster-node -p muster-registry -p muster-cli \
+    && docker/stage "target/$target/dist" /out
 
 # --- images ---
 
