@@ -1,0 +1,119 @@
+# `just` lists these recipes. Their commands also work without it.
+
+set positional-arguments
+
+[private]
+list:
+    @just --list --unsorted
+
+# Build the programs, and start a cluster on this machine
+[group('use')]
+up *args:
+    cargo build --release
+    target/release/muster up "$@"
+
+# Install the three programs, fully optimized
+[group('use')]
+install:
+    cargo install --locked --profile dist --path node
+    cargo install --locked --profile dist --path registry
+    cargo install --locked --profile dist --path client/cli
+
+# Run the unit tests, the doc tests and the core of the process tests
+[group('test')]
+test *args:
+    cargo test "$@"
+
+# Run the checks that a change must pass (Linux, as root)
+[group('test')]
+gate:
+    .ci/run
+
+# Run cargo for the simulation, as in `just sim test`
+[group('test')]
+sim +args:
+    testing/sim/cargo "$@"
+
+# Inject faults into a real cluster (Linux, as root)
+[group('test')]
+torture *args:
+    cargo build --release
+    cargo run --release -p muster-e2e --bin torture -- "$@"
+
+# Summarize the logs of tortures
+[group('test')]
+fault-table +logs:
+    testing/e2e/fault-table "$@"
+
+# Run programs that were written for etcd
+[group('test')]
+programs:
+    testing/e2e/programs/install
+    testing/e2e/programs/run
+
+# Try a generated client, and fuzz the HTTP routes
+[group('test')]
+openapi:
+    testing/e2e/openapi
+    testing/e2e/schemathesis
+
+# Test the images in Docker
+[group('test')]
+docker-trial:
+    testing/e2e/docker-trial
+
+# Type-check for macOS, and run on ARM64 under qemu
+[group('test')]
+platforms *args:
+    .ci/platforms "$@"
+
+# Check the licenses and the advisories of dependencies
+[group('test')]
+deny:
+    cargo deny --workspace check
+
+# Run benchmarks; begin with `just bench list`
+[group('test')]
+bench +args:
+    cargo run --release -p muster-bench -- "$@"
+
+# Build the manual, and check its links
+[group('documents')]
+manual:
+    docs/check
+
+# Check the lessons of the course
+[group('documents')]
+course *lessons:
+    course/check "$@"
+
+# Make the tags of releases and lessons
+[group('documents')]
+tags:
+    docs/tutorial/tag-releases
+
+# Run each chapter of the tutorial with its release
+[group('documents')]
+tutorial:
+    docs/tutorial/run-all
+
+# Run all checks that the gate leaves out (Linux, as root)
+[group('release')]
+release-check *steps:
+    .ci/release "$@"
+
+# Make the archive for this platform
+[group('release')]
+archive:
+    deploy/package
+
+# Make the crates, and check that they compile
+[group('release')]
+crates *args:
+    cargo package --locked --workspace --exclude base2histogram --exclude muster-bench --exclude muster-e2e \
+        --exclude muster-sim --exclude muster-test-support "$@"
+
+# Compile with profile-guided optimization, and build the images
+[group('release')]
+images:
+    binaries=$(docker/compile) && MUSTER_BIN_DIR=$binaries docker/build
