@@ -297,7 +297,7 @@ impl Swim {
         let mut wait = self.jittered(self.parameters.gossip_interval);
         if std::mem::take(&mut self.gossip_idle) {
             // A random phase, as if the timer had been running. With a full interval at every member, an update would
-            // take half as long again to reach all of them (docs/benchmarks/papers.md).
+            // take half as long again to reach all of them (benchmark `gossip/convergence`).
             wait = wait.mul_f64(self.rng.random_range(0.0..1.0));
         }
         self.timers.set(now.mono + wait, Timer::Gossip);

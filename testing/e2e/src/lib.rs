@@ -5,7 +5,7 @@
 //! Cluster ── RegistryServer ─┐
 //!    └────── Node ───────────┴─ Process (signals, log, ready line)
 //! History ── outcome of each write            Load ── writers that fill a History
-//! drive ── load for the benchmark             Tap ── records network traffic
+//! Tap ── records network traffic
 //! torture ── random faults and their checkers   wire ── delay, reordering and flipped bits
 //! gossip ── members without a store           strangers ── thousands of hostile connections
 //! ```
@@ -20,7 +20,6 @@ pub mod cli;
 pub mod clock;
 pub mod cluster;
 pub mod disk;
-pub mod drive;
 pub mod etcd;
 pub mod faults;
 pub mod figures;

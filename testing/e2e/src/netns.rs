@@ -319,21 +319,6 @@ impl Net {
         dropped.ok_or(told)
     }
 
-    /// Packets and bytes that all machines have sent so far, counted by the switch. Includes Ethernet headers and ARP.
-    ///
-    /// # Errors
-    /// When `ip` does not report them.
-    pub fn sent(&self) -> Result<(u64, u64), String> {
-        let output = Command::new("ip").args(["-n", &self.switch(), "-s", "-j", "link"]).output();
-        let links: Vec<serde_json::Value> = output
-            .map_err(|error| error.to_string())
-            .and_then(|output| serde_json::from_slice(&output.stdout).map_err(|error| error.to_string()))
-            .map_err(|error| format!("ip -s link: {error}"))?;
-        let of = |link: &serde_json::Value, what: &str| link["stats64"]["rx"][what].as_u64().unwrap_or(0);
-        let cables = links.iter().filter(|link| link["ifname"].as_str().is_some_and(|name| name.starts_with("port")));
-        Ok(cables.fold((0, 0), |(packets, bytes), link| (packets + of(link, "packets"), bytes + of(link, "bytes"))))
-    }
-
     /// TCP connections between a machine and the others: the local and the remote address of each.
     ///
     /// # Errors

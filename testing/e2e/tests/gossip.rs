@@ -1,4 +1,4 @@
-//! Tests gossip without a store, with real processes. `benches/gossip.rs` contains the measurements.
+//! Tests gossip without a store, with real processes. `testing/bench` contains the measurements.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 use std::time::Duration;

@@ -1,25 +1,23 @@
 //! `muster bench`: throughput and latency under load.
 
-mod connection;
-mod load;
 mod report;
+mod worker;
 
 use std::io::IsTerminal;
 use std::num::{NonZeroU32, NonZeroUsize};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use load::{Load, Plan};
 use muster_client::Client;
 use muster_client::api::quantity::{Size, Span};
 use muster_client::api::session::Session;
 use muster_client::http::Credentials;
 use muster_common::flags::count;
+use muster_load::Load;
 use report::Report;
 use uuid::Uuid;
+use worker::{PREFIX, Plan};
 
 use crate::failure::{Failure, Status};
 use crate::output::Format;
@@ -27,6 +25,8 @@ use crate::survey::survey;
 
 /// 16 MiB: the largest value that a node can be set to accept.
 const MAX_VALUE_SIZE: u64 = 16 << 20;
+/// Connections that write the keys before a measurement of reads.
+const FILLERS: usize = 32;
 
 /// Put load on the cluster and measure throughput and latency
 ///
@@ -105,40 +105,28 @@ impl Bench {
         }
         let mut plan = self.plan(client, credentials).await?;
         if self.mix != Mix::Write {
-            fill(&Arc::new(plan.clone()), format).await?;
+            fill(&plan, format).await?;
         }
         let mut report = Report::default();
         plan.session = Some(Session::new(Uuid::new_v4().as_u128()));
-        self.measure(&plan, &mut report, format).await?;
+        self.measure(&plan, &mut report, format).await;
         if self.mix == Mix::Write {
             plan.session = None;
-            self.measure(&plan, &mut report, format).await?;
+            self.measure(&plan, &mut report, format).await;
         }
         report.show(format)?;
         if report.is_empty() {
             return Err(Failure::new(Status::NoNode, "no request succeeded; `muster doctor` says why"));
         }
-        client.delete_prefix(load::PREFIX).await.map(drop).map_err(|error| {
-            Failure::new(Status::Failed, format!("the keys below {} could not be deleted: {error}", load::PREFIX))
+        client.delete_prefix(PREFIX).await.map(drop).map_err(|error| {
+            Failure::new(Status::Failed, format!("the keys below {} could not be deleted: {error}", PREFIX))
         })
     }
 
-    async fn measure(&self, plan: &Plan, report: &mut Report, format: Format) -> Result<(), Failure> {
-        let plan = Arc::new(plan.clone());
-        let load = Arc::new(Load::default());
-        let started = Instant::now();
-        let workers: Vec<_> =
-            (0..self.connections.get()).map(|n| tokio::spawn(load::work(plan.clone(), load.clone(), n))).collect();
-        progress(&load, self.duration.0, started, format).await;
-        load.stop.store(true, Ordering::Relaxed);
-        let elapsed = started.elapsed();
-        for worker in workers {
-            match worker.await {
-                Ok(measured) => report.add(plan.session.is_some(), elapsed, measured),
-                Err(error) => return Err(Failure::new(Status::Failed, format!("a worker failed: {error}"))),
-            }
-        }
-        Ok(())
+    async fn measure(&self, plan: &Plan, report: &mut Report, format: Format) {
+        let load = Load::start(plan.workers(self.connections.get() as usize), plan.keys);
+        progress(&load, self.duration.0, format).await;
+        report.add(plan.session.is_some(), load.stop().await);
     }
 
     /// Finds the nodes that can be reached from here.
@@ -159,7 +147,7 @@ impl Bench {
             nodes: reached.iter().map(|(address, _)| address.clone()).collect(),
             credentials: credentials.clone(),
             headers: format!("Host: localhost\r\n{}", login.unwrap_or_default()),
-            keys: self.keys.get(),
+            keys: self.keys.get() as u64,
             value: vec![b'x'; usize::try_from(self.value_size.0).unwrap_or(usize::MAX)],
             mix: self.mix,
             consistency: self.consistency,
@@ -169,24 +157,26 @@ impl Bench {
 }
 
 /// Writes every key once, so that reads find values.
-async fn fill(plan: &Arc<Plan>, format: Format) -> Result<(), Failure> {
-    let bar = bar(plan.keys as u64, "writing the keys  {wide_bar} {pos}/{len}", format);
-    let failed = load::fill(plan, |done| bar.set_position(done)).await;
+async fn fill(plan: &Plan, format: Format) -> Result<(), Failure> {
+    let bar = bar(plan.keys, "writing the keys  {wide_bar} {pos}/{len}", format);
+    let writers = Plan { mix: Mix::Write, ..plan.clone() }.workers(FILLERS);
+    let result = muster_load::each_once(writers, plan.keys, |done| bar.set_position(done)).await;
     bar.finish_and_clear();
-    failed.map_err(|why| Failure::new(Status::NoNode, format!("the keys could not be written: {why}")))
+    result.map(drop).map_err(|why| Failure::new(Status::NoNode, format!("the keys could not be written: {why}")))
 }
 
-async fn progress(load: &Load, duration: Duration, started: Instant, format: Format) {
+async fn progress(load: &Load, duration: Duration, format: Format) {
+    let started = Instant::now();
     let bar = bar(duration.as_millis() as u64, "measuring  {wide_bar} {msg}", format);
     let mut before = (0, started);
     while started.elapsed() < duration {
         tokio::time::sleep((duration.saturating_sub(started.elapsed())).min(Duration::from_millis(500))).await;
-        let done = load.done.load(Ordering::Relaxed);
+        let (done, failed) = load.progress();
         let now = Instant::now();
         let rate = (done - before.0) as f64 / now.duration_since(before.1).as_secs_f64().max(1e-9);
         before = (done, now);
         bar.set_position(started.elapsed().as_millis() as u64);
-        bar.set_message(format!("{rate:.0}/s, {} failed", load.failed.load(Ordering::Relaxed)));
+        bar.set_message(format!("{rate:.0}/s, {failed} failed"));
     }
     bar.finish_and_clear();
 }

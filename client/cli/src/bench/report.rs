@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hdrhistogram::Histogram;
+use muster_load::{Latencies, Tally};
 use serde_json::{Value, json};
 
-use super::load::{Measured, histogram};
 use crate::failure::Failure;
 use crate::output::{self, Cell, Format, Tone};
 
@@ -21,8 +20,7 @@ pub(super) struct Report {
 struct Row {
     name: &'static str,
     elapsed: Duration,
-    /// Microseconds.
-    latencies: Histogram<u64>,
+    latencies: Latencies,
 }
 
 impl Row {
@@ -38,21 +36,15 @@ impl Row {
 }
 
 impl Report {
-    /// Adds what one connection measured. `in_session`: its writes were those of the client library.
-    pub(super) fn add(&mut self, in_session: bool, elapsed: Duration, measured: Measured) {
+    /// Adds the results of a load. `in_session`: its writes were those of the client library.
+    pub(super) fn add(&mut self, in_session: bool, tally: Tally) {
         let writes = if in_session { "write" } else { "plain write" };
-        for (name, latencies) in [(writes, measured.writes), ("read", measured.reads)] {
-            if latencies.is_empty() {
-                continue;
+        for (name, latencies) in [(writes, tally.writes), ("read", tally.reads)] {
+            if !latencies.is_empty() {
+                self.rows.push(Row { name, elapsed: tally.elapsed, latencies });
             }
-            let at = self.rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
-                self.rows.push(Row { name, elapsed, latencies: histogram() });
-                self.rows.len() - 1
-            });
-            // Both histograms have the same bounds, so this cannot fail.
-            let _ = self.rows[at].latencies.add(&latencies);
         }
-        for (kind, count) in measured.errors {
+        for (kind, count) in tally.errors {
             *self.errors.entry(kind).or_default() += count;
         }
     }
@@ -127,18 +119,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_add_up_and_kinds_of_writes_do_not() {
+    fn errors_add_up_and_kinds_of_writes_do_not() {
         let mut report = Report::default();
-        for in_session in [true, true, false] {
-            let mut measured = Measured { writes: histogram(), reads: histogram(), errors: BTreeMap::new() };
-            measured.writes.record(1000).unwrap();
-            measured.errors.insert("503 no_leader".to_owned(), 3);
-            report.add(in_session, Duration::from_secs(2), measured);
+        for in_session in [true, false] {
+            let mut tally = Tally { elapsed: Duration::from_secs(2), ..Tally::default() };
+            tally.writes.record(1000).unwrap();
+            tally.errors.insert("503 no_leader".to_owned(), 3);
+            report.add(in_session, tally);
         }
         let json = report.json();
-        assert_eq!((json["write"]["done"].as_u64(), json["write"]["per_second"].as_f64()), (Some(2), Some(1.0)));
+        assert_eq!((json["write"]["done"].as_u64(), json["write"]["per_second"].as_f64()), (Some(1), Some(0.5)));
         assert_eq!(json["plain_write"]["done"].as_u64(), Some(1));
-        assert_eq!(json["errors"]["503 no_leader"].as_u64(), Some(9));
+        assert_eq!(json["errors"]["503 no_leader"].as_u64(), Some(6));
         assert!(json.get("read").is_none());
     }
 }

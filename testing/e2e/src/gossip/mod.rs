@@ -1,14 +1,11 @@
-//! Measures gossip without a store, with real processes and in the simulator.
+//! Gossip without a store. The benchmarks evaluate the events of simulated members in the same way.
 //!
 //! ```text
-//! gossip_agent x 24, each in a network namespace --lines--> real ------+
-//!                                                                      +--> Seen, evaluated in the same way
-//! 24 simulated members in virtual time -----------events--> simulated -+
+//! agents, each in a network namespace --lines--> real --> Seen --> detection, false positives
 //! ```
 
-pub mod page;
+pub mod agent;
 pub mod real;
-pub mod simulated;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,15 +19,13 @@ pub enum Settings {
     Lifeguard,
     /// The same without Lifeguard: SWIM with suspicion.
     Plain,
-    /// Like `Lifeguard`, with encryption.
-    Sealed,
 }
 
 impl Settings {
     /// The settings as parameters of the protocol.
     pub fn parameters(self) -> Parameters {
         let lifeguard = match self {
-            Self::Lifeguard | Self::Sealed => Lifeguard::ALL,
+            Self::Lifeguard => Lifeguard::ALL,
             Self::Plain => Lifeguard::NONE,
         };
         Parameters {
@@ -52,7 +47,6 @@ impl Settings {
         match self {
             Self::Lifeguard => "Lifeguard",
             Self::Plain => "plain",
-            Self::Sealed => "sealed",
         }
     }
 }

@@ -7,11 +7,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use muster_cluster::keyring::{KEY_LEN, Key, encode_key};
 use tempfile::TempDir;
 
 use super::{Detection, FalsePositives, Seen, Settings, What, detection, false_positives, joined};
-use crate::drive::usage::{self, Usage};
 use crate::netns::Net;
 
 /// The port of every agent.
@@ -28,6 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(90);
 pub struct Agents {
     net: Net,
     program: PathBuf,
+    args: &'static [&'static str],
     settings: Settings,
     folder: TempDir,
     running: Vec<Option<Child>>,
@@ -36,27 +35,6 @@ pub struct Agents {
 /// The current time of the clock that the agents use. All processes of a machine share it.
 fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
-/// Busy loops that run until they are dropped.
-#[derive(Debug)]
-pub struct Load(Vec<Child>);
-
-impl Load {
-    /// Starts this many loops with the priority of the caller.
-    ///
-    /// # Errors
-    /// When the shell cannot be started.
-    pub fn start(loops: usize) -> io::Result<Self> {
-        let spin = |_| Command::new("sh").args(["-c", "while :; do :; done"]).stdin(Stdio::null()).spawn();
-        Ok(Self((0..loops).map(spin).collect::<io::Result<_>>()?))
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        self.0.iter_mut().for_each(end);
-    }
 }
 
 fn end(child: &mut Child) {
@@ -71,21 +49,22 @@ impl Agents {
     /// # Errors
     /// When network namespaces cannot be created, or the program cannot be started.
     pub fn start(program: PathBuf, count: usize, settings: Settings) -> Result<Self, String> {
+        Self::start_with(program, &[], count, settings)
+    }
+
+    /// Like [`Self::start`], for a program that needs these arguments before the agent's flags.
+    pub fn start_with(
+        program: PathBuf,
+        args: &'static [&'static str],
+        count: usize,
+        settings: Settings,
+    ) -> Result<Self, String> {
         let net = Net::new(count)?;
         net.introduce()?;
         let folder = TempDir::new().map_err(|error| error.to_string())?;
-        let mut agents = Self { net, program, settings, folder, running: (0..count).map(|_| None).collect() };
-        if settings == Settings::Sealed {
-            // A fixed key is enough for a benchmark. It does not need to be secret.
-            let key: [u8; KEY_LEN] = std::array::from_fn(|n| n as u8);
-            std::fs::write(agents.keys(), encode_key(&Key::new(key))).map_err(|error| error.to_string())?;
-        }
+        let mut agents = Self { net, program, args, settings, folder, running: (0..count).map(|_| None).collect() };
         (0..count).try_for_each(|agent| agents.spawn(agent)).map_err(|error| error.to_string())?;
         Ok(agents)
-    }
-
-    fn keys(&self) -> PathBuf {
-        self.folder.path().join("keys")
     }
 
     fn journal(&self, agent: usize) -> PathBuf {
@@ -96,13 +75,11 @@ impl Agents {
         let journal: File = OpenOptions::new().create(true).append(true).open(self.journal(agent))?;
         let mut command = Command::new("ip");
         // `ip netns exec` replaces itself with the program, so the process id is that of the program.
-        command.args(["netns", "exec", &self.net.namespace(agent)]).arg(&self.program);
+        command.args(["netns", "exec", &self.net.namespace(agent)]).arg(&self.program).args(self.args);
         command.args(["--number", &agent.to_string(), "--bind", &format!("{}:{PORT}", self.net.address(agent))]);
         command.args(["--join", &format!("{}:{PORT}", self.net.address(0))]);
-        match self.settings {
-            Settings::Lifeguard => {}
-            Settings::Plain => _ = command.arg("--plain"),
-            Settings::Sealed => _ = command.arg("--keys-file").arg(self.keys()),
+        if self.settings == Settings::Plain {
+            command.arg("--plain");
         }
         command.arg("--stamp").arg(self.folder.path().join(format!("{agent}.stamp")));
         self.running[agent] = Some(command.stdin(Stdio::null()).stdout(journal).spawn()?);
@@ -226,24 +203,6 @@ impl Agents {
             all?.into_iter().max()
         })?;
         Ok(back.saturating_sub(ready))
-    }
-
-    /// Packets and bytes that all machines have sent so far, including ARP and Ethernet headers.
-    ///
-    /// # Errors
-    /// When the switch does not report them.
-    pub fn sent(&self) -> Result<(u64, u64), String> {
-        self.net.sent()
-    }
-
-    /// Total processor time of the running agents so far.
-    ///
-    /// # Errors
-    /// When an agent has ended.
-    pub fn processor(&self) -> Result<Duration, String> {
-        let pids: Vec<u32> = self.running.iter().flatten().map(Child::id).collect();
-        let usages = usage::of(&pids).map_err(|error| error.to_string())?;
-        Ok(usages.iter().map(Usage::processor).sum())
     }
 
     /// Drops this percentage of the packets that reach each machine, both UDP and TCP, for `time`. Returns the false

@@ -1,0 +1,71 @@
+//! A connection that spends as little processor time as possible on each request.
+//!
+//! A client library needs several times as much, so a benchmark with it would measure the library.
+
+use std::time::Duration;
+use std::{io, mem};
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// 10 s: longer than a node waits for a leader.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The parts of a response that a benchmark needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Response {
+    /// The HTTP status.
+    pub status: u16,
+    /// The length of the whole response.
+    pub length: usize,
+    /// The length of its body.
+    pub body_length: usize,
+}
+
+/// Finds the first response in some bytes. Returns `None` while it is incomplete.
+pub type Parser = fn(&[u8]) -> io::Result<Option<Response>>;
+
+/// A connection that carries one request at a time.
+#[derive(Debug)]
+pub struct Connection<S> {
+    stream: S,
+    parse: Parser,
+    buffer: Vec<u8>,
+    /// The length of the last response, which is still at the start of the buffer.
+    consumed: usize,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+    /// Wraps an open stream.
+    pub fn new(stream: S, parse: Parser) -> Self {
+        Self { stream, parse, buffer: Vec::with_capacity(4096), consumed: 0 }
+    }
+
+    /// Sends an encoded request and reads its whole response.
+    ///
+    /// # Errors
+    /// When the stream breaks, or the response is late or malformed. Do not use the connection again after that.
+    pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Response> {
+        timeout(RESPONSE_TIMEOUT, self.exchange_unbounded(request)).await?
+    }
+
+    /// The body of the last response, if the protocol is HTTP/1.1.
+    pub fn body(&self, response: Response) -> &[u8] {
+        &self.buffer[response.length - response.body_length..response.length]
+    }
+
+    async fn exchange_unbounded(&mut self, request: &[u8]) -> io::Result<Response> {
+        self.buffer.drain(..mem::take(&mut self.consumed));
+        self.stream.write_all(request).await?;
+        self.stream.flush().await?;
+        loop {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if let Some(response) = (self.parse)(&self.buffer)? {
+                self.consumed = response.length;
+                return Ok(response);
+            }
+        }
+    }
+}

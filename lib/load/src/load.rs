@@ -1,0 +1,208 @@
+//! Runs workers: on random keys until they are stopped, or once on each key.
+
+use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{Outcome, Tally};
+
+/// A worker pauses for 10 ms after an error, to spare a cluster that is down.
+const ERROR_PAUSE: Duration = Duration::from_millis(10);
+/// In [`each_once`], a worker repeats at most 100 requests. That outlasts an election.
+const MAX_RETRIES: usize = 100;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A client that sends one request at a time.
+pub trait Worker: Send + 'static {
+    /// Sends a request for the key with this number, and waits for the response.
+    fn send(&mut self, key: u64) -> impl Future<Output = Outcome> + Send;
+}
+
+/// Running workers. Dropping it cancels their requests.
+#[derive(Debug)]
+pub struct Load {
+    shared: Arc<Shared>,
+    tasks: JoinSet<()>,
+    period_start: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    tally: Mutex<Tally>,
+    is_stopped: AtomicBool,
+    /// The next key of [`each_once`].
+    next_key: AtomicU64,
+    /// The error at which [`each_once`] gave up.
+    fatal_error: Mutex<Option<String>>,
+}
+
+impl Load {
+    /// Sends requests for random keys below `keys`, as fast as the servers answer. `keys` must not be 0.
+    pub fn start(workers: Vec<impl Worker>, keys: u64) -> Self {
+        Self::spawn(workers, |worker, shared| send_random(worker, shared, keys, None))
+    }
+
+    /// Like [`Self::start`], with pauses. Latencies add to the pauses, so the rate stays below `per_second`.
+    pub fn paced(workers: Vec<impl Worker>, keys: u64, per_second: f64) -> Self {
+        let pause = Duration::from_secs_f64(workers.len() as f64 / per_second);
+        Self::spawn(workers, |worker, shared| send_random(worker, shared, keys, Some(pause)))
+    }
+
+    fn spawn<W, F>(workers: Vec<W>, task: impl Fn(W, Arc<Shared>) -> F) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let shared = Arc::new(Shared::default());
+        let period_start = Instant::now();
+        let tasks = workers.into_iter().map(|worker| task(worker, shared.clone())).collect();
+        Self { shared, tasks, period_start }
+    }
+
+    /// The numbers of successful and of failed requests in the current period.
+    pub fn progress(&self) -> (u64, u64) {
+        let tally = self.shared.tally.lock();
+        (tally.succeeded(), tally.failed())
+    }
+
+    /// Ends a period, such as a warm-up, and returns its results. The workers continue.
+    pub fn take(&mut self) -> Tally {
+        let elapsed = self.period_start.elapsed();
+        self.period_start += elapsed;
+        self.shared.take(elapsed)
+    }
+
+    /// Stops the workers. Returns the results of the last period, with the requests that were still under way.
+    pub async fn stop(self) -> Tally {
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
+        let elapsed = self.period_start.elapsed();
+        self.tasks.join_all().await;
+        self.shared.take(elapsed)
+    }
+}
+
+/// Sends a request for each key below `keys`, and repeats requests that fail. `progress` gets the number of successes.
+///
+/// # Errors
+/// The last error of a worker that failed too often.
+pub async fn each_once(workers: Vec<impl Worker>, keys: u64, mut progress: impl FnMut(u64)) -> Result<Tally, String> {
+    let Load { shared, tasks, period_start } = Load::spawn(workers, |worker, shared| send_each(worker, shared, keys));
+    let mut finished = pin!(tasks.join_all());
+    while timeout(PROGRESS_INTERVAL, &mut finished).await.is_err() && shared.fatal_error.lock().is_none() {
+        let succeeded = shared.tally.lock().succeeded();
+        progress(succeeded);
+    }
+    match shared.fatal_error.lock().take() {
+        Some(error) => Err(error),
+        None => Ok(shared.take(period_start.elapsed())),
+    }
+}
+
+impl Shared {
+    fn take(&self, elapsed: Duration) -> Tally {
+        Tally { elapsed, ..mem::take(&mut *self.tally.lock()) }
+    }
+
+    /// Sends a request and counts it.
+    async fn send(&self, worker: &mut impl Worker, key: u64) -> Result<(), String> {
+        let outcome = worker.send(key).await;
+        let result = match &outcome {
+            Outcome::Written(_) | Outcome::Read(_) => Ok(()),
+            Outcome::Failed(error) => Err(error.clone()),
+        };
+        self.tally.lock().record(outcome);
+        if result.is_err() {
+            sleep(ERROR_PAUSE).await;
+        }
+        result
+    }
+}
+
+async fn send_random(mut worker: impl Worker, shared: Arc<Shared>, keys: u64, mean_pause: Option<Duration>) {
+    loop {
+        if let Some(pause) = mean_pause {
+            // With equal pauses, all workers would send at once.
+            sleep(pause.mul_f64(rand::random_range(0.0..2.0))).await;
+        }
+        if shared.is_stopped.load(Ordering::Relaxed) {
+            return;
+        }
+        // The tally has the error.
+        let _ = shared.send(&mut worker, rand::random_range(0..keys)).await;
+    }
+}
+
+async fn send_each(mut worker: impl Worker, shared: Arc<Shared>, keys: u64) {
+    let mut failures = 0;
+    loop {
+        let key = shared.next_key.fetch_add(1, Ordering::Relaxed);
+        if key >= keys {
+            return;
+        }
+        while let Err(error) = shared.send(&mut worker, key).await {
+            failures += 1;
+            if failures > MAX_RETRIES {
+                *shared.fatal_error.lock() = Some(error);
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LATENCY: Duration = Duration::from_millis(100);
+
+    /// Fails some requests, and then notes the keys.
+    #[derive(Clone, Default)]
+    struct Fake {
+        failures: usize,
+        keys: Arc<Mutex<Vec<u64>>>,
+    }
+
+    impl Worker for Fake {
+        async fn send(&mut self, key: u64) -> Outcome {
+            sleep(LATENCY).await;
+            if self.failures > 0 {
+                self.failures -= 1;
+                return Outcome::Failed("down".to_owned());
+            }
+            self.keys.lock().push(key);
+            Outcome::Written(LATENCY)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_request_counts_in_one_period() {
+        let mut load = Load::start(vec![Fake::default(); 2], 10);
+        sleep(Duration::from_millis(250)).await;
+        assert_eq!(load.take().succeeded(), 4);
+        sleep(Duration::from_secs(1)).await;
+        let last = load.stop().await;
+        assert_eq!(last.elapsed, Duration::from_secs(1));
+        assert_eq!(last.succeeded(), 22, "two requests were under way");
+        assert_eq!(last.millis(0.5).round(), 100.0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_key_succeeds_once_despite_errors() {
+        let fake = Fake { failures: 2, ..Fake::default() };
+        let tally = each_once(vec![fake.clone(); 3], 10, drop).await.unwrap();
+        assert_eq!(tally.failed(), 6);
+        fake.keys.lock().sort_unstable();
+        assert_eq!(*fake.keys.lock(), Vec::from_iter(0..10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_have_an_end() {
+        let broken = Fake { failures: usize::MAX, ..Fake::default() };
+        assert_eq!(each_once(vec![broken, Fake::default()], u64::MAX, drop).await.unwrap_err(), "down");
+    }
+}

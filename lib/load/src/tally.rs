@@ -1,0 +1,75 @@
+//! The results of requests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+
+/// Latencies in microseconds.
+pub type Latencies = Histogram<u64>;
+
+/// The result of one request.
+#[derive(Debug)]
+pub enum Outcome {
+    /// A write succeeded with this latency.
+    Written(Duration),
+    /// A read succeeded with this latency.
+    Read(Duration),
+    /// The request failed with this kind of error.
+    Failed(String),
+}
+
+/// The results of the requests that ended in some period.
+#[derive(Debug, Clone)]
+pub struct Tally {
+    /// The successful writes.
+    pub writes: Latencies,
+    /// The successful reads.
+    pub reads: Latencies,
+    /// The number of failures of each kind.
+    pub errors: BTreeMap<String, u64>,
+    /// The length of the period.
+    pub elapsed: Duration,
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        // From 1 µs to 60 s, with three digits.
+        #[expect(clippy::unwrap_used, reason = "the bounds are constants that hdrhistogram accepts")]
+        let empty = Histogram::new_with_bounds(1, 60_000_000, 3).unwrap();
+        Self { writes: empty.clone(), reads: empty, errors: BTreeMap::new(), elapsed: Duration::ZERO }
+    }
+}
+
+impl Tally {
+    /// Counts a request.
+    pub fn record(&mut self, outcome: Outcome) {
+        let micros = |latency: Duration| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        match outcome {
+            Outcome::Written(latency) => self.writes.saturating_record(micros(latency)),
+            Outcome::Read(latency) => self.reads.saturating_record(micros(latency)),
+            Outcome::Failed(kind) => *self.errors.entry(kind).or_default() += 1,
+        }
+    }
+
+    /// The number of successful requests.
+    pub fn succeeded(&self) -> u64 {
+        self.writes.len() + self.reads.len()
+    }
+
+    /// The number of failed requests.
+    pub fn failed(&self) -> u64 {
+        self.errors.values().sum()
+    }
+
+    /// Successful requests per second.
+    pub fn rate(&self) -> f64 {
+        self.succeeded() as f64 / self.elapsed.as_secs_f64()
+    }
+
+    /// A quantile of the latencies of writes and reads together, in milliseconds. It is NaN if no request succeeded.
+    pub fn millis(&self, quantile: f64) -> f64 {
+        let all = self.writes.clone() + &self.reads;
+        if all.is_empty() { f64::NAN } else { all.value_at_quantile(quantile) as f64 / 1e3 }
+    }
+}

@@ -1,0 +1,197 @@
+//! The list of all benchmarks.
+
+use crate::options::Options;
+use crate::report::Section;
+use crate::{gossip, history, machine, ring, versus};
+
+pub(crate) struct Benchmark {
+    /// `GROUP/NAME`. The group is a folder of this package.
+    pub(crate) name: &'static str,
+    pub(crate) about: &'static str,
+    pub(crate) measure: fn(&Options) -> Section,
+}
+
+pub(crate) const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
+        name: "versus/requests",
+        about: "Small writes and reads, compared with etcd",
+        measure: |options| block_on(versus::small::measure(options)),
+    },
+    Benchmark {
+        name: "versus/kubernetes",
+        about: "Updates and watches over one gRPC connection, compared with etcd",
+        measure: |options| block_on(versus::kubernetes::measure(options)),
+    },
+    Benchmark {
+        name: "versus/large",
+        about: "Values of 10 KB, with counts and listings, compared with etcd",
+        measure: |options| block_on(versus::large::measure(options)),
+    },
+    Benchmark {
+        name: "history/watches",
+        about: "The rate of writes with 1,010 watches",
+        measure: |options| block_on(history::watches::cost(options)),
+    },
+    Benchmark {
+        name: "history/delay",
+        about: "The time from an acknowledgement to its event",
+        measure: |options| block_on(history::watches::delay(options)),
+    },
+    Benchmark {
+        name: "history/idle",
+        about: "The memory of 10,000 idle watches",
+        measure: |options| block_on(history::watches::idle(options)),
+    },
+    Benchmark {
+        name: "history/stalled",
+        about: "A client does not read its watch for a minute",
+        measure: |options| block_on(history::watches::stalled(options)),
+    },
+    Benchmark {
+        name: "history/leases",
+        about: "100,000 leases end in the same second",
+        measure: |options| block_on(history::removal::leases(options)),
+    },
+    Benchmark {
+        name: "history/compact",
+        about: "A million revisions are compacted",
+        measure: |options| block_on(history::removal::compact(options)),
+    },
+    Benchmark {
+        name: "history/tail",
+        about: "The slowest writes while the engine merges and a node joins",
+        measure: |options| block_on(history::tail::measure(options)),
+    },
+    Benchmark {
+        name: "ring/grow",
+        about: "22 nodes join 10 at once",
+        measure: |options| block_on(ring::grow::measure(options)),
+    },
+    Benchmark {
+        name: "ring/join",
+        about: "A fourth node joins three that have a million keys",
+        measure: |options| block_on(ring::join::measure(options)),
+    },
+    Benchmark {
+        name: "ring/return",
+        about: "A node returns after it has missed writes",
+        measure: |options| block_on(ring::outage::measure_return(options)),
+    },
+    Benchmark {
+        name: "ring/kill",
+        about: "One of three nodes is killed under load",
+        measure: |options| block_on(ring::outage::measure_kill(options)),
+    },
+    Benchmark {
+        name: "gossip/swim",
+        about: "Message load and detection time, as in the SWIM paper (simulated)",
+        measure: gossip::swim::measure,
+    },
+    Benchmark {
+        name: "gossip/joins",
+        about: "Members join while packets are lost (simulated)",
+        measure: gossip::joins::measure,
+    },
+    Benchmark {
+        name: "gossip/spread",
+        about: "The time until all members know of a crash or a join (simulated)",
+        measure: gossip::spread::measure,
+    },
+    Benchmark {
+        name: "gossip/convergence",
+        about: "The time until all members have a broadcast (simulated)",
+        measure: gossip::convergence::measure,
+    },
+    Benchmark {
+        name: "gossip/lifeguard",
+        about: "False positives with slow members, as in the Lifeguard paper (simulated)",
+        measure: gossip::lifeguard::measure,
+    },
+    Benchmark {
+        name: "gossip/exhaustion",
+        about: "False positives with overloaded processors (simulated)",
+        measure: gossip::exhaustion::measure,
+    },
+    Benchmark {
+        name: "gossip/deaths",
+        about: "Real processes are killed (needs root)",
+        measure: gossip::processes::deaths,
+    },
+    Benchmark {
+        name: "gossip/accuracy",
+        about: "Real processes lose packets or processor time (needs root)",
+        measure: gossip::processes::accuracy,
+    },
+    Benchmark {
+        name: "gossip/member",
+        about: "The processor time of a member that knows 16,384 others",
+        measure: gossip::scale::member::measure,
+    },
+    Benchmark {
+        name: "gossip/process",
+        about: "The memory and processor time of a process among 1,000 members",
+        measure: |options| block_on(gossip::scale::process::measure(options)),
+    },
+    #[cfg(feature = "storage")]
+    Benchmark {
+        name: "storage/log",
+        about: "Appends to the log, compared with a bare file",
+        measure: crate::storage::log::measure,
+    },
+    #[cfg(feature = "storage")]
+    Benchmark {
+        name: "storage/state",
+        about: "Writes, reads and snapshots of the state, and its memory",
+        measure: crate::storage::state::measure,
+    },
+];
+
+impl Benchmark {
+    fn group(&self) -> &str {
+        self.name.split_once('/').map_or(self.name, |(group, _)| group)
+    }
+
+    /// Whether it measures `muster-node`, and not code that is linked into this program.
+    pub(crate) fn starts_nodes(&self) -> bool {
+        !matches!(self.group(), "gossip" | "storage")
+    }
+}
+
+/// The benchmarks with these names, or in these groups.
+pub(crate) fn select(names: &[String]) -> Result<Vec<&'static Benchmark>, String> {
+    let mut selected = Vec::new();
+    for name in names {
+        let before = selected.len();
+        selected.extend(BENCHMARKS.iter().filter(|benchmark| benchmark.name == name || benchmark.group() == name));
+        if selected.len() == before {
+            return Err(format!("unknown benchmark {name:?}: `muster-bench list` shows the names"));
+        }
+    }
+    Ok(selected)
+}
+
+/// Gives the load generator one thread for every two cores, because it shares them with the servers.
+fn block_on(benchmark: impl Future<Output = Section>) -> Section {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(machine::cores().div_ceil(2)).enable_all();
+    runtime.build().expect("threads can be started").block_on(benchmark)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::section_names;
+
+    #[test]
+    fn a_name_selects_a_benchmark_or_a_group() {
+        assert_eq!(select(&["ring/join".into()]).unwrap().len(), 1);
+        assert!(select(&["ring".into()]).unwrap().len() > 1);
+        assert!(select(&["ring".into(), "rin".into()]).is_err());
+    }
+
+    #[test]
+    fn the_page_names_benchmarks_that_exist() {
+        let page = std::fs::read_to_string(crate::root().join("docs/benchmarks/README.md")).unwrap();
+        assert!(!select(&section_names(&page)).unwrap().is_empty());
+    }
+}

@@ -1,0 +1,111 @@
+//! The conditions of a measurement, and the resources that processes use. Most of this needs Linux.
+
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use muster_e2e::process::status_bytes;
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
+use rustix::fs::{major, minor};
+
+use crate::statistics::median;
+
+pub(crate) fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Puts the data of all servers into this folder, which must be on a disk.
+pub(crate) fn keep_data_in(folder: &Path) -> io::Result<()> {
+    fs::create_dir_all(folder)?;
+    if matches!(file_system(folder).as_str(), "tmpfs" | "ramfs") {
+        let why = format!("{} is in memory, where a sync costs nothing: set TMPDIR", folder.display());
+        return Err(io::Error::other(why));
+    }
+    tempfile::env::override_temp_dir(folder).expect("the folder is set only once");
+    Ok(())
+}
+
+/// Describes the processors, the disk and the current load.
+pub(crate) fn describe() -> String {
+    let processors = read_proc("cpuinfo");
+    let model = processors.lines().find_map(|line| line.strip_prefix("model name"));
+    format!(
+        "The machine has {} cores ({}), and a sync on its {} takes {:.2} ms. Its load average before the run was {}.",
+        cores(),
+        model.unwrap_or(std::env::consts::ARCH).trim_start_matches([' ', '\t', ':']),
+        file_system(&tempfile::env::temp_dir()),
+        sync_millis().expect("the data folder is writable"),
+        read_proc("loadavg").split(' ').next().unwrap_or_default(),
+    )
+}
+
+/// The version that `muster-node` or `etcd` reports.
+pub(crate) fn version(program: &Path) -> String {
+    let output = Command::new(program).arg("--version").output();
+    let output = output.unwrap_or_else(|error| panic!("cannot run {}: {error}", program.display()));
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.split_whitespace().find(|word| word.starts_with(char::is_numeric)).expect("it prints a version").to_owned()
+}
+
+/// The processor time of these processes together.
+pub(crate) fn processor_time(pids: &[u32]) -> Duration {
+    let time = |pid: &u32| clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now();
+    pids.iter().map(|pid| Duration::from(time(pid).expect("the process runs"))).sum()
+}
+
+/// The resident memory of a process, in MiB.
+pub(crate) fn resident_mib(pid: u32) -> f64 {
+    status_mib(pid, "VmRSS:")
+}
+
+/// The highest resident memory of a process so far, in MiB.
+pub(crate) fn peak_mib(pid: u32) -> f64 {
+    status_mib(pid, "VmHWM:")
+}
+
+/// The bytes that all programs have written to the disk with the data. `None` if the kernel does not count them.
+///
+/// `write_bytes` in `/proc/PID/io` would count each changed page as a whole folio, several times too much.
+pub(crate) fn disk_bytes() -> Option<u64> {
+    let device = fs::metadata(tempfile::env::temp_dir()).ok()?.dev();
+    let stat = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))).ok()?;
+    // Field 7 counts sectors. They always have 512 bytes here.
+    let sectors: u64 = stat.split_whitespace().nth(6)?.parse().ok()?;
+    Some(sectors * 512)
+}
+
+fn status_mib(pid: u32, field: &str) -> f64 {
+    status_bytes(pid, field).expect("the process runs") as f64 / f64::from(1 << 20)
+}
+
+fn read_proc(file: &str) -> String {
+    fs::read_to_string(Path::new("/proc").join(file)).expect("the benchmarks need Linux")
+}
+
+/// The type of the file system with the longest mount point above a folder.
+fn file_system(folder: &Path) -> String {
+    let folder = folder.canonicalize().expect("the folder exists");
+    let mounts = read_proc("mounts");
+    let points = mounts.lines().filter_map(|line| {
+        let mut words = line.split(' ').skip(1);
+        Some((words.next()?, words.next()?))
+    });
+    let nearest = points.filter(|(point, _)| folder.starts_with(point)).max_by_key(|(point, _)| point.len());
+    nearest.map_or("disk", |(_, kind)| kind).to_owned()
+}
+
+/// The median time to overwrite and sync one page.
+fn sync_millis() -> io::Result<f64> {
+    let file = tempfile::tempfile()?;
+    let mut times = Vec::new();
+    for round in 0..51 {
+        let began = Instant::now();
+        file.write_all_at(&[round; 4096], 0)?;
+        file.sync_data()?;
+        times.push(began.elapsed().as_secs_f64() * 1e3);
+    }
+    Ok(median(&times))
+}

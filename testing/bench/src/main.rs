@@ -1,0 +1,138 @@
+//! The benchmarks of Muster. `README.md` says how to run them and how to add one.
+//!
+//! ```text
+//! catalog ──> versus, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
+//!                └── requests ── muster-load ──> servers, started by muster-e2e
+//! ```
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
+#![expect(clippy::print_stdout, reason = "a benchmark is a program for a terminal")]
+
+mod catalog;
+mod chart;
+mod gossip;
+mod history;
+mod machine;
+mod options;
+mod report;
+mod requests;
+mod ring;
+mod statistics;
+#[cfg(feature = "storage")]
+mod storage;
+mod versus;
+
+use std::error::Error;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{self, ExitCode};
+use std::time::Instant;
+use std::{env, fs};
+
+use catalog::{BENCHMARKS, Benchmark};
+use clap::Parser;
+use muster_e2e::binaries;
+use muster_e2e::gossip::agent;
+use options::Options;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The allocator of `muster-node`, for the benchmarks that run parts of the node in this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// The benchmarks of Muster
+#[derive(Debug, Parser)]
+enum Command {
+    /// List the benchmarks
+    List,
+    /// Run benchmarks, and write their results to target/bench/README.md
+    Run {
+        /// Benchmarks, such as `ring/join`, or groups, such as `ring`
+        #[arg(required = true)]
+        names: Vec<String>,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Run the benchmarks of docs/benchmarks/README.md, and replace their sections there
+    Page(Options),
+    /// A child process of `gossip/deaths` and `gossip/accuracy`
+    #[command(hide = true)]
+    Agent(agent::Flags),
+    /// The child process of `gossip/process`
+    #[command(hide = true)]
+    Member { seed: String },
+}
+
+fn main() -> ExitCode {
+    match execute(Command::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("muster-bench: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn execute(command: Command) -> Result<(), Box<dyn Error>> {
+    match command {
+        Command::List => BENCHMARKS.iter().for_each(|benchmark| println!("{:20}{}", benchmark.name, benchmark.about)),
+        Command::Run { names, options } => run(&catalog::select(&names)?, &options, &target().join("bench"))?,
+        Command::Page(options) => {
+            let page = root().join("docs/benchmarks");
+            let names = report::section_names(&fs::read_to_string(page.join(report::FILE))?);
+            let folder = if options.quick { target().join("bench") } else { page };
+            run(&catalog::select(&names)?, &options, &folder)?;
+        }
+        Command::Agent(flags) => agent::run(flags)?,
+        Command::Member { seed } => gossip::scale::process::run_member(seed),
+    }
+    Ok(())
+}
+
+fn run(benchmarks: &[&Benchmark], options: &Options, default_folder: &Path) -> Result<(), Box<dyn Error>> {
+    if env::var_os("MUSTER_BIN_DIR").is_none() && benchmarks.iter().any(|benchmark| benchmark.starts_nodes()) {
+        return restart_with_dist_binaries();
+    }
+    machine::keep_data_in(&env::var_os("TMPDIR").map_or_else(|| target().join("tmp"), PathBuf::from))?;
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+
+    let folder = options.out.as_deref().unwrap_or(default_folder);
+    let machine = machine::describe();
+    for benchmark in benchmarks {
+        let began = Instant::now();
+        let mut section = (benchmark.measure)(options);
+        let version = if benchmark.starts_nodes() {
+            machine::version(&binaries::program("muster-node"))
+        } else {
+            env!("CARGO_PKG_VERSION").to_owned()
+        };
+        section.note(format!("Measured with Muster {version} in {} s. {machine}", began.elapsed().as_secs()));
+        if options.quick || cfg!(debug_assertions) || (benchmark.starts_nodes() && !binaries::are_release()) {
+            section.note("**These figures mean little: they come from `--quick` or from a debug build.**");
+        }
+        println!("{}", section.text());
+        section.write(benchmark.name, folder)?;
+    }
+    eprintln!("written to {}", folder.join(report::FILE).display());
+    Ok(())
+}
+
+/// Builds the servers. The harness finds them by `MUSTER_BIN_DIR`, which a running process cannot safely set.
+fn restart_with_dist_binaries() -> Result<(), Box<dyn Error>> {
+    let build = "build --locked --profile dist -p muster-node -p muster-registry -p muster-cli";
+    eprintln!("MUSTER_BIN_DIR is not set: running `cargo {build}`");
+    if !process::Command::new("cargo").current_dir(root()).args(build.split(' ')).status()?.success() {
+        return Err("the servers could not be built".into());
+    }
+    let mut this_program = process::Command::new(env::current_exe()?);
+    this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join("dist"));
+    Err(this_program.exec().into())
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this package is in testing/bench")
+}
+
+fn target() -> PathBuf {
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}

@@ -1,0 +1,141 @@
+//! Results as Markdown. In the file, each benchmark replaces its own section, which lies between two comments.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use muster_load::Tally;
+
+use crate::chart::Chart;
+use crate::statistics::quantile;
+
+pub(crate) const FILE: &str = "README.md";
+
+/// The results of a benchmark.
+#[derive(Debug, Default)]
+pub(crate) struct Section {
+    text: String,
+    charts: Vec<Chart>,
+}
+
+impl Section {
+    pub(crate) fn new(title: &str) -> Self {
+        Self { text: format!("## {title}\n\n"), charts: Vec::new() }
+    }
+
+    /// A paragraph.
+    pub(crate) fn note(&mut self, text: impl AsRef<str>) {
+        let _ = writeln!(self.text, "{}\n", text.as_ref());
+    }
+
+    /// A published result or an invariant, and whether Muster meets it.
+    pub(crate) fn check(&mut self, met: bool, text: impl AsRef<str>) {
+        let _ = writeln!(self.text, "- {}: {}\n", if met { "**met**" } else { "**missed**" }, text.as_ref());
+    }
+
+    pub(crate) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
+        let _ = writeln!(self.text, "| {} |", head.join(" | "));
+        let _ = writeln!(self.text, "|{}", "---|".repeat(head.len()));
+        for row in rows {
+            let _ = writeln!(self.text, "| {} |", row.join(" | "));
+        }
+        self.text.push('\n');
+    }
+
+    /// A table with a row for each phase of a load.
+    pub(crate) fn latencies(&mut self, phases: &[(&str, Tally)]) {
+        let row = |(name, tally): &(&str, Tally)| {
+            let [p50, p99, slowest] = [0.5, 0.99, 1.0].map(|share| millis(tally.millis(share)));
+            let errors: Vec<_> = tally.errors.iter().map(|(kind, times)| format!("{times} ({kind})")).collect();
+            let failed = if errors.is_empty() { "0".to_owned() } else { errors.join(", ") };
+            vec![name.to_string(), count(tally.rate() as u64), p50, p99, slowest, failed]
+        };
+        self.table(&["", "requests/s", "p50", "p99", "slowest", "failed"], &Vec::from_iter(phases.iter().map(row)));
+    }
+
+    pub(crate) fn chart(&mut self, chart: Chart) {
+        let _ = writeln!(self.text, "![{}]({})\n", chart.title, chart.file);
+        self.charts.push(chart);
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Writes the charts and replaces the section in the report.
+    pub(crate) fn write(&self, name: &str, folder: &Path) -> io::Result<()> {
+        fs::create_dir_all(folder)?;
+        for chart in &self.charts {
+            fs::write(folder.join(chart.file), chart.draw())?;
+        }
+        let file = folder.join(FILE);
+        let old = if file.exists() { fs::read_to_string(&file)? } else { "# Benchmark results\n".to_owned() };
+        fs::write(file, replace_section(&old, name, &self.text))
+    }
+}
+
+/// The benchmarks that have a section in a page.
+pub(crate) fn section_names(page: &str) -> Vec<String> {
+    page.lines().filter_map(|line| line.strip_prefix("<!-- end of ")?.strip_suffix(" -->")).map(str::to_owned).collect()
+}
+
+/// Appends the section if the page lacks it.
+fn replace_section(page: &str, name: &str, text: &str) -> String {
+    let begin = format!("<!-- {name} -->\n");
+    let end = format!("<!-- end of {name} -->\n");
+    match (page.split_once(&begin), page.split_once(&end)) {
+        (Some((above, _)), Some((_, below))) => format!("{above}{begin}{text}{end}{below}"),
+        _ => format!("{page}\n{begin}{text}{end}"),
+    }
+}
+
+/// `median (lowest to highest)`, or the only value.
+pub(crate) fn spread(values: &[f64], show: impl Fn(f64) -> String) -> String {
+    let [lowest, median, highest] = [0.0, 0.5, 1.0].map(|share| show(quantile(values, share)));
+    if values.len() == 1 { median } else { format!("{median} ({lowest} to {highest})") }
+}
+
+/// A number with commas between thousands.
+pub(crate) fn count(value: u64) -> String {
+    if value < 1_000 { value.to_string() } else { format!("{},{:03}", count(value / 1_000), value % 1_000) }
+}
+
+/// Milliseconds in a suitable unit.
+pub(crate) fn millis(value: f64) -> String {
+    match value {
+        ..1.0 => format!("{:.0} µs", value * 1e3),
+        1.0..10.0 => format!("{value:.1} ms"),
+        10.0..1e3 => format!("{value:.0} ms"),
+        1e3..f64::INFINITY => format!("{:.1} s", value / 1e3),
+        _ => "-".to_owned(),
+    }
+}
+
+/// The time of an event that may not have come.
+pub(crate) fn after(time: Option<Duration>) -> String {
+    time.map_or("**at no time in this run**".to_owned(), |time| format!("after {:.1} s", time.as_secs_f64()))
+}
+
+/// With two decimals.
+pub(crate) fn two(value: f64) -> String {
+    if value.is_finite() { format!("{value:.2}") } else { "-".to_owned() }
+}
+
+/// With one decimal.
+pub(crate) fn one(value: f64) -> String {
+    if value.is_finite() { format!("{value:.1}") } else { "-".to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_section_is_replaced_and_other_text_stays() {
+        let page = replace_section("head\n", "a", "old\n") + "prose\n";
+        let page = replace_section(&page, "b", "other\n");
+        assert_eq!(section_names(&page), ["a", "b"]);
+        assert_eq!(replace_section(&page, "a", "new\n"), page.replace("old", "new"));
+    }
+}

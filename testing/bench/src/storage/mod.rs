@@ -1,0 +1,4 @@
+//! The node's log and state, in this process and without a network.
+
+pub(crate) mod log;
+pub(crate) mod state;

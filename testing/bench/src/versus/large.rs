@@ -1,0 +1,112 @@
+//! More data than the caches hold, in values of the size of a Kubernetes pod.
+//!
+//! Each store has one node, because three would mostly measure the disk that they share.
+
+use std::time::Instant;
+
+use muster_e2e::etcd::{prefix, put, revision};
+use muster_etcd_wire::messages::{RangeRequest, RangeResponse};
+use muster_etcd_wire::{Client, Method, Status};
+use muster_load::{Load, Tally};
+use tokio::time::sleep;
+
+use super::{Comparison, Sample, Store, Unit};
+use crate::machine;
+use crate::options::{Options, System};
+use crate::report::{Section, count};
+use crate::requests::{CLIENTS, Operation, PREFIX, measure_load};
+
+/// The page size of Kubernetes' clients.
+const PAGE: i64 = 500;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pages {
+    First,
+    All,
+}
+
+pub(crate) async fn measure(options: &Options) -> Section {
+    let keys = options.keys(100_000);
+    let value_size = options.value_size(10_000);
+    let rounds = options.rounds(3);
+    let duration = options.duration(3);
+    let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 1).await;
+    fill(&mut comparison, keys, value_size).await;
+
+    let listings = [
+        ("count of all keys", RangeRequest { count_only: true, ..prefix(PREFIX) }, Pages::First),
+        ("first page of 500", RangeRequest { limit: PAGE, ..prefix(PREFIX) }, Pages::First),
+        ("all keys without values", RangeRequest { keys_only: true, ..prefix(PREFIX) }, Pages::First),
+        ("all values in pages of 500", RangeRequest { limit: PAGE, ..prefix(PREFIX) }, Pages::All),
+    ];
+    for (title, request, pages) in listings {
+        let time = async |store: &Store| {
+            let client = store.connect().await;
+            // At a new revision, no store has a count from the last round.
+            put(&client, "other", "", 0).await;
+            let began = Instant::now();
+            match list(&client, request.clone(), pages, keys).await {
+                Ok(()) => Sample::of(began.elapsed().as_secs_f64() * 1e3),
+                Err(status) => Sample { errors: [(status.to_string(), 1)].into(), ..Sample::of(f64::INFINITY) },
+            }
+        };
+        comparison.measure(title, Unit::Milliseconds, rounds, time).await;
+    }
+    for (title, operation) in [("linearizable reads", Operation::LinearizableRead), ("overwrites", Operation::Write)] {
+        let rate = async |store: &Store| {
+            let workers = store.target(keys, value_size).await.workers(operation, CLIENTS);
+            Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
+        };
+        comparison.measure(title, Unit::PerSecond, rounds, rate).await;
+    }
+    comparison.add_memory();
+
+    let mut section = Section::new("Large values and listings");
+    section.note(format!(
+        "{CLIENTS} clients load {} keys of {} bytes into one node, once and in shuffled order. Then one client lists \
+         them, and {CLIENTS} clients read and overwrite them. Rounds: {rounds} of one listing, or of {duration:?}.",
+        count(keys),
+        count(value_size as u64)
+    ));
+    comparison.results.report(&mut section);
+    section
+}
+
+/// Writes all keys to each store, and adds the rows about that.
+async fn fill(comparison: &mut Comparison<'_>, keys: u64, value_size: usize) {
+    let mut tallies = Vec::new();
+    let mut amplifications = Vec::new();
+    for store in &comparison.stores {
+        eprintln!("loading {}", store.name);
+        let before = machine::disk_bytes();
+        tallies.push(store.target(keys, value_size).await.each_once(Operation::Write).await);
+        // The merges of this store should not count for the next one.
+        sleep(comparison.options.duration(10)).await;
+        let written = machine::disk_bytes().zip(before).map(|(after, before)| after - before);
+        amplifications.push(written.map_or(f64::NAN, |bytes| bytes as f64 / keys as f64 / value_size as f64));
+    }
+    let results = &mut comparison.results;
+    let rate = |tally: &Tally| Sample { errors: tally.errors.clone(), ..Sample::of(tally.rate()) };
+    results.add_once("loading: writes", Unit::PerSecond, tallies.iter().map(rate));
+    let slowest = tallies.iter().map(|tally| Sample::of(tally.millis(1.0)));
+    results.add_once("loading: slowest write", Unit::Milliseconds, slowest);
+    results.add_once("loading: disk bytes for each byte", Unit::Factor, amplifications.into_iter().map(Sample::of));
+}
+
+/// Reads pages at one revision, and checks their counts.
+async fn list(client: &Client, mut request: RangeRequest, pages: Pages, keys: u64) -> Result<(), Status> {
+    let mut remaining = keys as usize;
+    loop {
+        let page: RangeResponse = client.call(Method::Range, &request).await?;
+        assert_eq!(page.count as usize, remaining);
+        remaining -= page.kvs.len();
+        if pages == Pages::First || remaining == 0 {
+            return Ok(());
+        }
+        let last = page.kvs.last().expect("keys remain");
+        request.key = [&last.key, &[0][..]].concat().into();
+        if request.revision == 0 {
+            request.revision = revision(&page.header);
+        }
+    }
+}

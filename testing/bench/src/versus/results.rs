@@ -1,0 +1,141 @@
+//! The tables of a comparison. The last store is the baseline.
+//!
+//! A ratio above 1 always means "better than the baseline". Ratios are computed for each round, because a disturbance
+//! of the machine usually affects all stores in the same round.
+
+use std::collections::BTreeMap;
+
+use crate::report::{Section, count, millis, one, spread, two};
+use crate::requests::Measurement;
+use crate::statistics::median;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unit {
+    /// The only unit of which more is better.
+    PerSecond,
+    Milliseconds,
+    Mebibytes,
+    Factor,
+}
+
+impl Unit {
+    pub(super) fn show(self, value: f64) -> String {
+        match self {
+            Self::PerSecond => format!("{}/s", count(value.round() as u64)),
+            Self::Milliseconds => millis(value),
+            Self::Mebibytes => format!("{value:.0} MiB"),
+            Self::Factor => one(value),
+        }
+    }
+}
+
+/// The result of one store in one round.
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub(super) value: f64,
+    /// The median latency, the 99th percentile and the processor time of a request, in milliseconds.
+    pub(super) details: Option<[f64; 3]>,
+    pub(super) errors: BTreeMap<String, u64>,
+}
+
+impl Sample {
+    pub(super) fn of(value: f64) -> Self {
+        Self { value, details: None, errors: BTreeMap::new() }
+    }
+
+    pub(super) fn rate(Measurement { tally, processor_millis }: Measurement) -> Self {
+        let details = Some([tally.millis(0.5), tally.millis(0.99), processor_millis]);
+        Self { value: tally.rate(), details, errors: tally.errors }
+    }
+}
+
+pub(super) struct Row {
+    pub(super) title: String,
+    pub(super) unit: Unit,
+    /// The rounds of each store.
+    pub(super) samples: Vec<Vec<Sample>>,
+}
+
+impl Row {
+    fn cells(&self) -> Vec<String> {
+        let values = |rounds: &[Sample]| Vec::from_iter(rounds.iter().map(|sample| sample.value));
+        let ratio = |(own, baseline): (&Sample, &Sample)| match self.unit {
+            Unit::PerSecond => own.value / baseline.value,
+            Unit::Milliseconds | Unit::Mebibytes | Unit::Factor => baseline.value / own.value,
+        };
+        let (baseline, others) = self.samples.split_last().expect("a comparison has a store");
+        let mut cells = vec![self.title.clone()];
+        for rounds in others {
+            cells.push(self.unit.show(median(&values(rounds))));
+            let ratios: Vec<f64> = rounds.iter().zip(baseline).map(ratio).collect();
+            let text = spread(&ratios, two);
+            cells.push(if median(&ratios) < 1.0 { format!("**{text}**") } else { text });
+        }
+        cells.push(spread(&values(baseline), |value| self.unit.show(value)));
+        cells
+    }
+
+    fn detail_cells(&self) -> Option<Vec<String>> {
+        let mut cells = vec![self.title.clone()];
+        for rounds in &self.samples {
+            let details: Vec<[f64; 3]> = rounds.iter().map(|sample| sample.details).collect::<Option<_>>()?;
+            let medians = [0, 1, 2].map(|index| median(&Vec::from_iter(details.iter().map(|round| round[index]))));
+            cells.push(medians.map(millis).join(" / "));
+        }
+        Some(cells)
+    }
+}
+
+pub(super) struct Results {
+    /// The names of the stores.
+    pub(super) names: Vec<String>,
+    pub(super) rows: Vec<Row>,
+}
+
+impl Results {
+    /// Adds a row with one sample for each store.
+    pub(super) fn add_once(&mut self, title: &str, unit: Unit, samples: impl Iterator<Item = Sample>) {
+        self.rows.push(Row { title: title.to_owned(), unit, samples: samples.map(|sample| vec![sample]).collect() });
+    }
+
+    pub(super) fn report(&self, section: &mut Section) {
+        let mut head = vec![""];
+        head.extend(self.names.iter().flat_map(|name| [name.as_str(), "ratio"]));
+        head.pop();
+        section.table(&head, &Vec::from_iter(self.rows.iter().map(Row::cells)));
+
+        let details: Vec<_> = self.rows.iter().filter_map(Row::detail_cells).collect();
+        if !details.is_empty() {
+            let mut head = vec!["p50 / p99 / processor time"];
+            head.extend(self.names.iter().map(String::as_str));
+            section.table(&head, &details);
+        }
+
+        let mut failures = Vec::new();
+        for row in &self.rows {
+            for (name, rounds) in self.names.iter().zip(&row.samples) {
+                for (error, times) in rounds.iter().flat_map(|sample| &sample.errors) {
+                    failures.push(vec![count(*times), name.clone(), row.title.clone(), error.clone()]);
+                }
+            }
+        }
+        if failures.is_empty() {
+            section.note("No measured request failed.");
+        } else {
+            section.table(&["failed requests", "store", "load", "error"], &failures);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_is_bold_where_the_baseline_is_better() {
+        let samples = [[20.0, 30.0, 80.0], [10.0, 20.0, 20.0]].map(|rounds| rounds.map(Sample::of).to_vec());
+        let cells = |unit| Row { title: "load".to_owned(), unit, samples: samples.to_vec() }.cells();
+        assert_eq!(cells(Unit::PerSecond), ["load", "30/s", "2.00 (1.50 to 4.00)", "20/s (10/s to 20/s)"]);
+        assert_eq!(cells(Unit::Milliseconds)[2], "**0.50 (0.25 to 0.67)**");
+    }
+}

@@ -1,0 +1,91 @@
+//! A running cluster of Muster or of etcd.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use muster_e2e::etcd::{self, Etcd};
+use muster_e2e::{Cluster, Node, Plan, binaries};
+use muster_etcd_wire::Client;
+
+use crate::machine;
+use crate::options::{Options, System};
+use crate::requests::{Api, Target};
+
+pub(super) struct Store {
+    /// The heading of its column, with the version.
+    pub(super) name: String,
+    api: Api,
+    servers: Servers,
+}
+
+enum Servers {
+    Muster(Box<Cluster>),
+    Etcd(Etcd),
+}
+
+impl Store {
+    /// Starts a cluster with default settings. [`System::Old`] uses the API of `first`.
+    pub(super) async fn start(system: System, first: System, nodes: usize, options: &Options) -> Self {
+        match system {
+            System::Http | System::Grpc | System::Ring => Self::start_muster(system, nodes, binaries::program).await,
+            System::Old => {
+                let program = |name: &str| binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR is set");
+                Self::start_muster(first, nodes, program).await
+            }
+            System::Etcd => {
+                let program = options.etcd.clone().unwrap_or_else(|| etcd::program("etcd"));
+                let name = format!("etcd {}", machine::version(&program));
+                // With its default quota, etcd refuses writes after 2 GB.
+                let etcd = Etcd::start(program, nodes, &["--quota-backend-bytes=68719476736"]).await;
+                Self { name, api: Api::Grpc, servers: Servers::Etcd(etcd.expect("etcd starts")) }
+            }
+        }
+    }
+
+    async fn start_muster(system: System, nodes: usize, program: fn(&str) -> PathBuf) -> Self {
+        let (api, label) = match system {
+            System::Http => (Api::Http, "HTTP"),
+            System::Ring => (Api::Ring, "ring"),
+            System::Grpc | System::Old | System::Etcd => (Api::Grpc, "gRPC"),
+        };
+        let mut cluster = Plan::new(nodes).lay();
+        cluster.run_as(program);
+        cluster.registry.start().await;
+        cluster.start_all().await;
+        let name = format!("Muster {}, {label}", machine::version(&program("muster-node")));
+        Self { name, api, servers: Servers::Muster(Box::new(cluster)) }
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match &self.servers {
+            Servers::Muster(cluster) => cluster.nodes.iter().map(|node| node.process.pid()).collect(),
+            Servers::Etcd(etcd) => etcd.pids(),
+        }
+    }
+
+    pub(super) fn peak_mib(&self) -> f64 {
+        self.pids().into_iter().map(machine::peak_mib).fold(0.0, f64::max)
+    }
+
+    /// All nodes, with the current leader first.
+    pub(super) async fn target(&self, keys: u64, value_size: usize) -> Target {
+        Target { api: self.api, servers: self.addresses().await, keys, value_size }
+    }
+
+    /// Opens a gRPC connection to the leader.
+    pub(super) async fn connect(&self) -> Client {
+        etcd::connect(self.addresses().await[0]).await.expect("the leader accepts connections")
+    }
+
+    async fn addresses(&self) -> Vec<SocketAddr> {
+        match &self.servers {
+            Servers::Muster(cluster) => {
+                let leader = cluster.leader_among(&Vec::from_iter(0..cluster.nodes.len())).await;
+                let mut addresses: Vec<_> = cluster.nodes.iter().map(Node::http).collect();
+                addresses.swap(0, leader);
+                addresses
+            }
+            Servers::Etcd(etcd) => etcd.targets().await,
+        }
+    }
+}
