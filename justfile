@@ -22,7 +22,7 @@ install:
 # Run the unit tests, the doc tests and the core of the process tests
 [group('test')]
 test *args:
-    cargo test "$@"
+    cargo test --workspace "$@"
 
 # Run the checks that a change must pass (Linux, as root)
 [group('test')]

@@ -38,7 +38,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --no-fail-fast
+      - run: cargo test --workspace --locked --no-fail-fast
 
   dependencies:
     runs-on: ubuntu-24.04
