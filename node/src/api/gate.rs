@@ -25,9 +25,7 @@ use tokio::time::Instant;
 use super::login::{self, Login, Logins};
 use crate::model::access::Needs;
 use crate::model::users::{Permission, UserChange, Users};
-use crate::model::{
-    AccessError, Author, ClusterVersion, Freshness, Keys, LeaseId, Operation, Origin, ReadError, WriteError,
-};
+use crate::model::{AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, WriteError};
 use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 
@@ -252,21 +250,11 @@ impl Gate {
         self.allow_keys(caller, Access::Read, Space::Kv, || keys.clone())
     }
 
-    /// Allows a write to be proposed, or a transaction to read.
-    pub(super) async fn allow_operation(
-        &self,
-        caller: &Caller,
-        operation: &Operation,
-        timeout: Duration,
-    ) -> Result<(), Denial> {
+    /// Allows a write to be proposed, or a transaction to read. The replicas check the keys of its leases.
+    pub(super) fn allow_operation(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
         let Some((users, name)) = self.limited(caller)? else { return Ok(()) };
         let Some(needs) = Needs::of(operation) else { return self.allow(caller, Level::Root) };
-        needs.permissions().try_for_each(|wanted| permitted(&users, name, wanted))?;
-        if self.keyspace.version() >= ClusterVersion::V3_4 {
-            // The replicas check the keys of the leases, and need no linearizable read for that.
-            return Ok(());
-        }
-        Box::pin(self.allow_leases(caller, Access::Write, needs.leases.into_iter().collect(), timeout)).await
+        needs.permissions().try_for_each(|wanted| permitted(&users, name, wanted))
     }
 
     /// Allows the use of all keys of some leases.

@@ -25,21 +25,12 @@ pub struct Card {
     pub cluster_id: Option<Uuid>,
     /// Among equally fresh logs, the highest priority leads.
     pub priority: i32,
-    /// Whether it understands the layout of the ring. Releases up to 2.6 do not.
-    #[serde(skip)]
-    pub knows_ring: bool,
-    /// Set while it waits to found a cluster with others. Releases up to 2.4 never do.
+    /// Set while it waits to found a cluster with others.
     #[serde(skip)]
     pub founder_vote: Option<FounderVote>,
-    /// Its zone; empty if it has none. Releases up to 2.6 know no zones.
+    /// Its zone; empty if it has none.
     #[serde(skip)]
     pub zone: String,
-    /// Whether it can apply the entries that begin and use the history. Releases up to 3.0 cannot.
-    #[serde(skip)]
-    pub knows_history: bool,
-    /// Whether it knows users and roles. Releases up to 3.1 do not.
-    #[serde(skip)]
-    pub knows_users: bool,
     /// The newest cluster version that it knows.
     #[serde(skip)]
     pub version: ClusterVersion,
@@ -54,8 +45,9 @@ pub struct FounderVote {
     pub supports: Option<Uuid>,
 }
 
-/// The byte behind the fields of 2.2. Releases from 2.3 to 2.6 write a 1.
-const KNOWS_RING: u8 = 2;
+/// Release 3.4 reads these bytes as flags for the ring, the history and users. It does not use a feature without them.
+const BEFORE_VOTE: [u8; 1] = [2];
+const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// In the place of a [`FounderVote`]. No release can read it as one.
 const NO_VOTE: [u8; 2] = [0, 2];
 
@@ -63,10 +55,11 @@ impl Card {
     /// At most 512 bytes, with a name and a zone of up to 64 bytes and an address of up to 300.
     pub fn encode(&self) -> Bytes {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
-        bytes.push(if self.knows_ring { KNOWS_RING } else { 0 });
+        bytes.extend(BEFORE_VOTE);
         let vote = self.founder_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
         bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
-        bytes.extend(postcard::to_stdvec(&(&self.zone, self.knows_history, self.knows_users)).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&self.zone).unwrap_or_default());
+        bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.into()
     }
@@ -86,27 +79,37 @@ impl Card {
         ))
     }
 
-    /// A warning for people if the node's release is too old for a cluster of this version.
-    pub fn outdated_warning(&self, cluster: ClusterVersion) -> Option<String> {
-        let Self { name, http, version, .. } = self;
-        (*version < cluster).then(|| {
-            format!("{name} at {http} runs an older release, which cannot read this cluster's log; upgrade that node")
+    /// Whether the node's release is too old to be a peer of this node.
+    pub fn is_outdated(&self) -> bool {
+        self.version < ClusterVersion::OLDEST
+    }
+
+    /// A warning for people if the node [is outdated](Self::is_outdated). Both nodes log it.
+    pub fn outdated_warning(&self) -> Option<String> {
+        let Self { name, http, .. } = self;
+        self.is_outdated().then(|| {
+            format!(
+                "{name} at {http} runs a release before 3.4, which releases after 3.4 refuse; upgrade it to 3.4 first"
+            )
         })
     }
 
-    /// `None` if the bytes are no metadata.
+    /// `None` if the bytes are no metadata. The card of an outdated node has only the fields up to the priority.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
-        let (card, newer) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        let knows_ring = newer.first() == Some(&KNOWS_RING);
-        let newer = newer.get(1..).unwrap_or_default();
-        let (founder_vote, newer) = match postcard::take_from_bytes(newer) {
-            Ok((vote, newer)) => (Some(vote), newer),
-            Err(_) => (None, newer.strip_prefix(&NO_VOTE).unwrap_or_default()),
+        let (card, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
+        let (founder_vote, zone, version) = Self::decode_rest(rest).unwrap_or_default();
+        Some(Self { founder_vote, zone, version, ..card })
+    }
+
+    fn decode_rest(bytes: &[u8]) -> Option<(Option<FounderVote>, String, ClusterVersion)> {
+        let bytes = bytes.get(BEFORE_VOTE.len()..)?;
+        let (founder_vote, bytes) = match postcard::take_from_bytes(bytes) {
+            Ok((vote, bytes)) => (Some(vote), bytes),
+            Err(_) => (None, bytes.strip_prefix(&NO_VOTE)?),
         };
-        let (zone, newer) = postcard::take_from_bytes(newer).unwrap_or_default();
-        let [knows_history, knows_users] = [0, 1].map(|at| newer.get(at) == Some(&1));
-        let version = newer.get(2..).and_then(|newer| postcard::from_bytes(newer).ok()).unwrap_or_default();
-        Some(Self { knows_ring, founder_vote, zone, knows_history, knows_users, version, ..card })
+        let (zone, bytes) = postcard::take_from_bytes(bytes).ok()?;
+        let version = postcard::from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
+        Some((founder_vote, zone, version))
     }
 }
 
@@ -192,9 +195,6 @@ mod tests {
             http: "10.0.0.1:8050".into(),
             cluster_id: Some(Uuid::from_u128(7)),
             priority: -3,
-            knows_ring: true,
-            knows_history: true,
-            knows_users: true,
             version: ClusterVersion::NEWEST,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
@@ -209,21 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn cards_of_two_releases_are_understood() {
-        let old = Card { name: "n1".into(), ..Card::default() };
-        let vote = FounderVote { expects: 3, supports: None };
-        let fields = postcard::to_stdvec(&old).unwrap();
-        let vote_bytes = postcard::to_stdvec(&vote).unwrap();
-        // 2.2, and 2.6 without and with a vote.
-        assert_eq!(Card::decode(&fields), Some(old.clone()));
-        assert_eq!(Card::decode(&[&fields[..], &[1]].concat()), Some(old.clone()));
-        let voted = Card { founder_vote: Some(vote), ..old.clone() };
-        assert_eq!(Card::decode(&[&fields[..], &[1], &vote_bytes].concat()), Some(voted.clone()));
-        // 2.6 reads a vote behind the byte, if there is one, and nothing after it.
-        for card in [old, voted] {
-            let bytes = Card { knows_ring: true, zone: "a".into(), ..card.clone() }.encode();
-            let read = bytes.get(fields.len() + 1..).and_then(|vote| postcard::take_from_bytes(vote).ok());
-            assert_eq!(read.map(|(vote, _)| vote), card.founder_vote);
+    fn a_card_is_encoded_as_in_release_3_4() {
+        let card = Card { name: "n1".into(), zone: "z".into(), version: ClusterVersion::V3_4, ..Card::default() };
+        assert_eq!(card.encode(), &b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x01"[..]);
+        assert_eq!(card.outdated_warning(), None);
+    }
+
+    #[test]
+    fn a_card_without_a_version_is_outdated() {
+        let of_3_3 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01";
+        // Earlier releases end earlier.
+        for length in 6..=of_3_3.len() {
+            let warning = Card::decode(&of_3_3[..length]).unwrap().outdated_warning().unwrap();
+            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.4 first"), "{warning}");
         }
     }
 
@@ -234,9 +232,6 @@ mod tests {
             http: "h".repeat(300),
             cluster_id: Some(Uuid::from_u128(7)),
             priority: i32::MIN,
-            knows_ring: true,
-            knows_history: true,
-            knows_users: true,
             version: ClusterVersion::NEWEST,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),

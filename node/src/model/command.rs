@@ -33,7 +33,7 @@ pub enum Envelope {
     Bare,
     /// Replicas apply the write once, and check no permissions.
     Marked(Idempotency),
-    /// Replicas check the author's permissions. Needs [`ClusterVersion::V3_4`].
+    /// Replicas check the author's permissions.
     Authored(Origin),
 }
 
@@ -88,13 +88,12 @@ pub enum ClusterOperation {
         /// How many.
         count: u64,
     },
-    /// Changes which nodes own which part of the ring. Has no effect if another change came first. Releases up to 2.6 stop
-    /// at this command.
+    /// Changes which nodes own which part of the ring. Has no effect if another change came first.
     ChangeLayout {
         /// The change.
         change: LayoutChange,
     },
-    /// Begins the history, and with it everything else that is new in release 3.1. Earlier releases stop at this command.
+    /// Begins the history, unless it has begun.
     BeginHistory,
     /// Ends leases, each with a revision of its own.
     Expire {
@@ -107,11 +106,11 @@ pub enum ClusterOperation {
     },
     /// Tells all replicas of the renewal of a long lease.
     Renew(LeaseId),
-    /// Makes all of these changes to users and roles, or none. Releases up to 3.1 stop at this command.
+    /// Makes all of these changes to users and roles, or none.
     ChangeUsers(Vec<UserChange>),
-    /// Raises the cluster version. Releases up to 3.3 stop at this command.
+    /// Raises the cluster version.
     RaiseVersion(ClusterVersion),
-    /// Skips the revisions up to this one, unless the store has reached it. Needs [`ClusterVersion::V3_4`].
+    /// Skips the revisions up to this one, unless the store has reached it.
     SkipTo(u64),
 }
 

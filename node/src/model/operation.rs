@@ -99,16 +99,6 @@ impl Operation {
             Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
         }
     }
-
-    /// Whether release 3.0 cannot apply it. Such a write is proposed only after the history has begun.
-    pub fn needs_history(&self) -> bool {
-        match self {
-            Self::Put(Put { key, value: Some(_), lifetime: Lifetime::Unlimited, .. }, _)
-            | Self::Delete(key, _)
-            | Self::DeletePrefix(key) => std::str::from_utf8(key).is_err(),
-            Self::Put(..) | Self::Txn(_) | Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => true,
-        }
-    }
 }
 
 /// A condition on a key, from HTTP's `If-Match` and `If-None-Match`.

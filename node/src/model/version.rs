@@ -1,13 +1,15 @@
 //! The cluster version: the newest rules for the log that all nodes know.
 //!
 //! ```text
-//! n1 3.4   n2 3.3   n3 3.3     version 0: all nodes write the entries of 3.3, and n1 can go back
-//! n1 3.4   n2 3.4   n3 3.4     the leader proposes RaiseVersion(1)
+//! version 0   a new or restored cluster, or data dirs of release 3.3
+//! version 1   the rules of release 3.4; the first write of this release raises the version
 //! ```
 //!
 //! - The version is replicated, and never falls.
-//! - A node uses the entries and calls of a version only after it has applied that version.
-//! - From then on, older releases refuse its data dir and its snapshots, and the leader admits none of their nodes.
+//! - Each node publishes the newest version that it knows. The leader raises the version once all nodes know it.
+//! - The log has the writes of a version only after the command that raises it.
+//! - From then on, older releases refuse the data dirs.
+//! - A node refuses every peer that does not know [`ClusterVersion::OLDEST`].
 
 use std::collections::BTreeMap;
 
@@ -20,6 +22,8 @@ pub struct ClusterVersion(pub u16);
 impl ClusterVersion {
     /// Release 3.4: writes carry their author, sessions have an owner, and a skip of revisions names its target.
     pub const V3_4: Self = Self(1);
+    /// The version that every peer must know. This release cannot write the entries of an older one.
+    pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
     pub const NEWEST: Self = Self::V3_4;
     /// The name of the version in the replicated configuration.

@@ -14,13 +14,13 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// The longest body. The proposer's longest log entry has 37 MiB: two values of 16 MiB, which nodes of 2.3.0 forward at
-/// once, 1 MiB behind each of them, and the keys of two thousand writes.
+/// The longest body. The longest log entry has 37 MiB: two values of 16 MiB, 1 MiB behind each of them, and the keys of
+/// two thousand writes. Release 2.3.0 wrote such entries, and a log may still have one.
 pub(crate) const MAX_BODY: usize = 48 * 1024 * 1024;
 /// The longest greeting: an id, or a sentence for people.
 const MAX_GREETING: usize = 4 * 1024;
@@ -139,11 +139,6 @@ pub(crate) fn put<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) ->
     let length = u32::try_from(length).map_err(|_| invalid(format!("a message of {length} bytes")))?;
     buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
     Ok(())
-}
-
-/// Decodes a last field that older releases do not send. A missing or malformed field is `None`.
-pub(crate) fn if_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(body: D) -> Result<Option<T>, D::Error> {
-    Ok(Option::deserialize(body).unwrap_or(None))
 }
 
 /// Empties a buffer for the next frame. Memory for a long frame is released after a short one, and kept between long

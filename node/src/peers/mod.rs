@@ -50,7 +50,7 @@ pub(crate) enum ConnectError {
     /// There was no answer, or none in time. The host, the network or the process may be gone or slow.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The peer answered and declined.
+    /// The peer answered, and one of the two nodes declined.
     #[error("declined: {0}")]
     Declined(String),
     /// The peer is part of the cluster that replaced this node's.
@@ -74,18 +74,22 @@ pub struct Reach {
     pub version: Option<u16>,
 }
 
+/// Takes the metadata of a member, and returns the reason why this node must not connect to it, if there is one.
+pub type PeerFilter = fn(&[u8]) -> Option<String>;
+
 /// Opens connections to peers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Peers {
     gossip: Cluster,
     cluster_id: watch::Receiver<Option<Uuid>>,
+    why_refused: PeerFilter,
     reach: Arc<Mutex<BTreeMap<Uuid, Reach>>>,
 }
 
 impl Peers {
     /// Finds peers through `gossip`, and greets them as a node of the cluster that `cluster_id` names at that time.
-    pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>) -> Self {
-        Self { gossip, cluster_id, reach: Arc::default() }
+    pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
+        Self { gossip, cluster_id, why_refused, reach: Arc::default() }
     }
 
     /// The id of the node that answers at this address, which may be this node itself.
@@ -123,6 +127,9 @@ impl Peers {
             }
             other => ConnectError::Unreachable(other.to_string()),
         })?;
+        if let Some(why) = self.gossip.view().member(peer).and_then(|member| (self.why_refused)(&member.metadata)) {
+            return Err(ConnectError::Declined(why));
+        }
         let hello = Hello { cluster_id: *self.cluster_id.borrow() };
         let welcome = match tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await {
             Ok(welcome) => welcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?,
@@ -169,5 +176,5 @@ pub(crate) async fn none(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) ->
     }
     let (udp, tcp) = port::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let options = Options::new(Config::lan("test"), me, tcp.local_addr().unwrap(), NoDisk);
-    Peers::new(Cluster::start(options, udp, tcp).await.unwrap().0, cluster_id)
+    Peers::new(Cluster::start(options, udp, tcp).await.unwrap().0, cluster_id, |_| None)
 }

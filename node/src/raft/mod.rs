@@ -225,7 +225,7 @@ impl Replication {
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
         let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), log_store.clone());
-        let proposer = Proposer::start(view.clone(), calls.clone(), reads.clone(), progress.clone());
+        let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
         let leases = Leases {
             view: view.clone(),
             calls: calls.clone(),

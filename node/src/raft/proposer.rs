@@ -21,12 +21,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, onesho
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
-use super::read_index::ReadIndex;
 use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Commit, Refusal};
-use crate::model::{ClusterOperation, Command, Outcome, Write};
+use crate::model::{ClusterOperation, ClusterVersion, Command, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
 
@@ -66,20 +65,14 @@ pub(crate) struct Proposer {
 struct Context {
     view: Arc<ClusterView>,
     calls: Calls,
-    reads: ReadIndex,
     progress: watch::Receiver<Progress>,
     stamps: Mutex<Stamps>,
 }
 
 impl Proposer {
-    pub(super) fn start(
-        view: Arc<ClusterView>,
-        calls: Calls,
-        reads: ReadIndex,
-        progress: watch::Receiver<Progress>,
-    ) -> Self {
+    pub(super) fn start(view: Arc<ClusterView>, calls: Calls, progress: watch::Receiver<Progress>) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
-        let context = Arc::new(Context { view, calls, reads, progress, stamps: Mutex::default() });
+        let context = Arc::new(Context { view, calls, progress, stamps: Mutex::default() });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
         tokio::spawn(run(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
@@ -260,6 +253,24 @@ async fn submit<P>(
     }
 }
 
+/// Puts the commands first that a new, restored or old state needs before any write of this release. Returns their
+/// number. A repeated command has no effect, so this node's state may be behind.
+fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> usize {
+    let mut upgrades = Vec::new();
+    if context.progress.borrow().history.is_none() {
+        upgrades.push(ClusterOperation::BeginHistory);
+    }
+    if context.view.version() < ClusterVersion::OLDEST {
+        upgrades.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
+    }
+    if upgrades.is_empty() || context.view.why_no_upgrade().is_some() {
+        return 0;
+    }
+    let count = upgrades.len();
+    writes.splice(..0, upgrades.into_iter().map(Write::from));
+    count
+}
+
 async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
     if view.cannot_apply() || (context.view.refuses_values(view.me()) && writes.iter().any(needs_space)) {
@@ -269,15 +280,11 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
     if !view.has_majority() {
         return Err(Refusal::NoMajority);
     }
-    let Progress { stamp_ms: applied, history, .. } = *context.progress.borrow();
-    // The history begins before the first write that comes while all replicas know it.
-    let begins = history.is_none() && view.without_history().is_empty();
-    if begins {
-        writes.insert(0, ClusterOperation::BeginHistory.into());
-    }
+    let applied = context.progress.borrow().stamp_ms;
+    let upgrades = prepend_upgrades(context, &mut writes);
     let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, world::wall_clock());
     match view.raft.client_write(Batch::new(stamp_ms, writes)).await {
-        Ok(response) => Ok(response.data.outcomes.into_iter().skip(begins.into()).collect()),
+        Ok(response) => Ok(response.data.outcomes.into_iter().skip(upgrades).collect()),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
         }
@@ -292,9 +299,11 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
 async fn forward(
     context: &Context,
     leader: Uuid,
-    writes: Vec<Write>,
+    mut writes: Vec<Write>,
     deadline: Instant,
-) -> Result<(Vec<Outcome>, Option<Commit>), Refusal> {
+) -> Result<(Vec<Outcome>, Commit), Refusal> {
+    // A leader of release 3.4 adds no upgrades while it has no card of some replica.
+    let upgrades = prepend_upgrades(context, &mut writes);
     let left = deadline.saturating_duration_since(Instant::now());
     let answer = tokio::select! {
         answer = context.calls.call(leader, Call::Write(writes), left) => answer,
@@ -303,7 +312,10 @@ async fn forward(
         _ = context.view.other_leader(leader) => Err(RpcError::Lost("another node leads now".to_owned())),
     };
     match answer {
-        Ok(Answer::Write(outcomes, commit)) => Ok((outcomes?, commit)),
+        Ok(Answer::Write(outcomes, commit)) => {
+            let outcomes = outcomes?.into_iter().skip(upgrades).collect();
+            Ok((outcomes, commit.ok_or(Refusal::Unknown)?))
+        }
         Ok(other) => {
             log::warn!("{leader} answered a batch of writes with {other:?}");
             Err(Refusal::Unknown)
@@ -315,15 +327,9 @@ async fn forward(
 }
 
 /// Waits until this node has applied the writes that the leader has just answered.
-async fn wait_until_applied(context: &Context, commit: Option<Commit>) -> Result<(), Refusal> {
-    let index = match commit {
-        Some(commit) => {
-            announce(&context.view, commit);
-            commit.entry.index
-        }
-        // The leader has release 3.3. A read index covers the writes too.
-        None => context.reads.confirm().await.map_err(|_| Refusal::Unknown)?.index,
-    };
+async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Refusal> {
+    announce(&context.view, commit);
+    let index = commit.entry.index;
     let mut progress = context.progress.clone();
     let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index)).await;
     applied.map(drop).map_err(|_| Refusal::Unknown)
@@ -347,6 +353,7 @@ mod tests {
     use bytes::BytesMut;
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
+    use muster_cluster::swim::MemberState;
     use tokio::time::timeout;
 
     use super::super::testing::{DEADLINE, found, id};
@@ -423,9 +430,32 @@ mod tests {
         node.shutdown().await;
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_write_raises_the_version_once_no_old_replica_lives() {
+        let node = found([id(2)], Duration::from_millis(500)).await;
+        let admitted = async {
+            while !node.view.is_replica(id(2)) {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(DEADLINE, admitted).await.unwrap();
+        let put = || node.proposer.propose(vec![Operation::from(Put::new("k", "v")).into()], Instant::now() + DEADLINE);
+
+        node.change_member(id(2), |member| member.card.version = ClusterVersion(0));
+        put().await.unwrap();
+        assert_eq!(node.view.version(), ClusterVersion(0));
+        assert!(node.view.why_no_upgrade().unwrap().ends_with("upgrade it to 3.4 first"));
+
+        node.change_member(id(2), |member| member.state = MemberState::Left);
+        assert_eq!(put().await.unwrap(), [Outcome::Put { revision: 2, created: false }]);
+        assert_eq!(node.view.version(), ClusterVersion::OLDEST);
+        assert!(node.proposer.context.progress.borrow().history.is_some());
+        node.shutdown().await;
+    }
+
     #[test]
     fn the_longest_entry_fits_into_a_frame() {
-        // Nodes of 2.3.0 forward up to two of the largest values at once, and what fits between them.
+        // A log of release 2.3.0 may have two of the largest values in one entry.
         let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
         let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
         forwarded.extend((0..BATCH_WRITES).map(|_| small()));

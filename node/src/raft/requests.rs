@@ -21,9 +21,7 @@ use super::types::NodeId;
 use super::view::ClusterView;
 use super::wire::{AdminCall, AdminRefusal, Answer, Call, Calls, Refusal};
 use crate::model::users::Users;
-use crate::model::{
-    AccessError, Author, ClusterOperation, ClusterVersion, Command, Origin, Outcome, Rejection, Write, settings,
-};
+use crate::model::{AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Write, settings};
 use crate::peers::rpc::RpcError;
 
 /// How long the leader works on a forwarded request.
@@ -97,10 +95,7 @@ impl Requests {
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
         let patience = FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        let call = match self.view.version() >= ClusterVersion::V3_4 {
-            true => Call::AuthoredAdmin(call, author.clone()),
-            false => Call::Admin(call),
-        };
+        let call = Call::AuthoredAdmin(call, author.clone());
         match self.calls.call(leader, call, patience).await {
             Ok(Answer::Admin(result)) => result,
             Ok(_) | Err(RpcError::Unsent(_) | RpcError::Overloaded) => Err(AdminRefusal::NotLeader(None)),
@@ -145,7 +140,7 @@ impl Requests {
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
         let operation = ClusterOperation::Configure { name: settings::removed(id), value: name.clone() };
-        let envelope = Origin::from(author).envelope(self.view.version());
+        let envelope = Envelope::Authored(author.into());
         let write = Write { command: Command::Cluster(operation), envelope };
         match self.proposer.propose_here(vec![write], deadline).await.as_deref() {
             Ok([Outcome::Rejected(Rejection::Denied(error))]) => Err(AdminRefusal::Denied(*error)),
@@ -162,6 +157,9 @@ impl Requests {
 
     /// The name of a member that may be removed.
     fn may_remove(&self, id: Uuid, wants_live: bool) -> Result<String, AdminRefusal> {
+        if let Some(why) = self.view.why_no_upgrade() {
+            return Err(AdminRefusal::Conflict(why));
+        }
         let roster = self.view.roster();
         let voters = self.view.voters();
         if !self.view.is_replica(id) && !roster.members.contains_key(&id) {

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::types::{Node, NodeId, Vote};
 use super::{Compaction, Options, Replication};
 use crate::members::roster::{Card, Entry, Roster};
+use crate::model::ClusterVersion;
 use crate::peers;
 use crate::storage::{Storage, StorageOptions};
 
@@ -25,7 +26,7 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(20);
 pub(super) struct TestNode {
     pub(super) replication: Arc<Replication>,
     cluster_id: watch::Sender<Option<Uuid>>,
-    _gossip: watch::Sender<Arc<Roster>>,
+    gossip: watch::Sender<Arc<Roster>>,
     _dir: TempDir,
 }
 
@@ -38,6 +39,11 @@ impl std::ops::Deref for TestNode {
 }
 
 impl TestNode {
+    /// Changes a member as gossip reports it.
+    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut Entry)) {
+        self.gossip.send_modify(|roster| change(Arc::make_mut(roster).members.get_mut(&id).unwrap()));
+    }
+
     /// Begins to let these nodes vote. It never reaches them, so the change is never committed, and from now on this
     /// node has no majority.
     pub(super) async fn let_vote(&self, others: [Uuid; 2]) -> AbortOnDropHandle<()> {
@@ -84,7 +90,7 @@ pub(super) async fn start(
     let alive = |id| {
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let entry = Entry {
-            card: Card::default(),
+            card: Card { version: ClusterVersion::NEWEST, ..Card::default() },
             peer,
             state: MemberState::Alive,
             incarnation: 1,
@@ -110,7 +116,7 @@ pub(super) async fn start(
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());
     let peers = peers::none(id(1), cluster_id.clone()).await;
     let replication = Replication::start(options, storage, peers, cluster_id, roster).await.unwrap();
-    TestNode { replication, cluster_id: belongs, _gossip: gossip, _dir: dir }
+    TestNode { replication, cluster_id: belongs, gossip, _dir: dir }
 }
 
 /// Starts the node with an empty disk, and founds a cluster of this one node.

@@ -20,7 +20,7 @@ use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::members::roster::{Card, Entry, Roster};
+use crate::members::roster::{Entry, Roster};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
 
@@ -367,33 +367,30 @@ impl ClusterView {
         self.leadership.borrow().term
     }
 
-    /// The names of the replicas and live members whose release may not know the history.
-    pub(crate) fn without_history(&self) -> Vec<String> {
-        self.without(|card| card.knows_history)
-    }
-
-    /// The same for users and roles.
-    pub(crate) fn without_users(&self) -> Vec<String> {
-        self.without(|card| card.knows_users)
-    }
-
-    /// The same for a cluster version.
-    pub(crate) fn without_version(&self, version: ClusterVersion) -> Vec<String> {
-        self.without(|card| card.version >= version)
-    }
-
     /// The cluster version, as far as this node has applied.
     pub(crate) fn version(&self) -> ClusterVersion {
         ClusterVersion::of(&self.configuration.borrow())
     }
 
-    fn without(&self, knows: impl Fn(&Card) -> bool) -> Vec<String> {
+    /// Why this node must not raise the version to [`ClusterVersion::OLDEST`], and therefore cannot write. A leader of
+    /// release 3.4 would send the entries to a replica that cannot read them. A replica that is down is no obstacle.
+    pub(crate) fn why_no_upgrade(&self) -> Option<String> {
+        if self.version() >= ClusterVersion::OLDEST {
+            return None;
+        }
+        let roster = self.roster();
+        let mut replicas = roster.members.iter().filter(|(id, entry)| entry.state.is_live() && self.is_replica(**id));
+        replicas.find_map(|(_, entry)| entry.card.outdated_warning())
+    }
+
+    /// Whether all replicas and all nodes that wait to join know a cluster version.
+    pub(crate) fn all_know(&self, version: ClusterVersion) -> bool {
         let roster = self.roster();
         let is_joining = |entry: &Entry| entry.state.is_live() && entry.card.cluster_id.is_none();
         let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
         let all: BTreeSet<Uuid> = self.voters().into_iter().chain(self.learners()).chain(joining).collect();
-        let is_old = |id: &Uuid| *id != self.me && roster.members.get(id).is_none_or(|entry| !knows(&entry.card));
-        all.into_iter().filter(is_old).map(|id| self.name(id)).collect()
+        let knows = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.version >= version);
+        all.iter().all(|id| *id == self.me || knows(id))
     }
 
     /// Why a write was refused for want of disk space, for people.
@@ -432,6 +429,9 @@ impl ClusterView {
         if self.cluster_id().is_none() {
             return "this node has no cluster yet: it waits for one to be founded, or for a leader to admit it"
                 .to_owned();
+        }
+        if let Some(why) = self.why_no_upgrade() {
+            return why;
         }
         if !self.may_vote() {
             return self.eligibility.borrow().why_no_vote();

@@ -1,8 +1,7 @@
 //! The requests and responses between nodes, apart from log entries and snapshots.
 //!
 //! postcard encodes a variant by its position, so new ones are added at the end. An older node cannot decode a variant
-//! that it does not know. The wire version that both nodes agreed on when the connection was opened says whether it may
-//! be sent.
+//! that it does not know. So a new variant needs a new [cluster version](crate::model::ClusterVersion).
 
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,6 @@ use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::{LogId, TypeConfig, Vote};
 use crate::model::{AccessError, Author, Outcome, Write};
-use crate::peers::frame::if_present;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// Log entries and heartbeats. The cluster library keeps the lower kinds for itself.
@@ -33,11 +31,11 @@ pub(crate) enum Call {
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// A message of the bully election, encoded by the cluster library.
     Election(Vec<u8>),
-    /// Asks the leader for a read index. Releases up to 3.2 send no payload, and ignore the one that they receive.
-    ReadIndex(#[serde(deserialize_with = "if_present")] Option<FollowerState>),
-    /// Writes that are forwarded to the leader. Each has an idempotency key.
+    /// Asks the leader for a read index.
+    ReadIndex(Option<FollowerState>),
+    /// Writes that are forwarded to the leader. Each has a mark for retries.
     Write(Vec<Write>),
-    /// A membership request for the leader.
+    /// A membership request without an author: [`AdminCall::YouHaveLeft`], or any from release 3.4 at cluster version 0.
     Admin(AdminCall),
     /// Asks for a sign of life.
     Ping,
@@ -47,7 +45,7 @@ pub(crate) enum Call {
     Report(DiskReport),
     /// Asks the leader about a lease. It is sent only after the history has begun.
     Lease(LeaseCall),
-    /// A membership request with its author. It is sent only once all nodes run release 3.4.
+    /// A membership request for the leader, with its author.
     AuthoredAdmin(AdminCall, Author),
 }
 
@@ -70,7 +68,7 @@ impl Request for Call {
             | Self::Ping
             | Self::Recall
             | Self::Lease(_) => true,
-            // Forwarded writes have idempotency keys. But if a peer does not answer, it is mostly because of these.
+            // Forwarded writes have marks for retries. But if a peer does not answer, it is mostly because of these.
             Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
         }
     }
@@ -143,9 +141,8 @@ pub(crate) enum Answer {
     Election,
     /// To `ReadIndex`.
     ReadIndex(Result<u64, Refusal>),
-    /// To `Write`: one outcome for each write, in order, and a commit that covers the writes. Releases up to 3.3 send no
-    /// commit, and ignore the one that they receive.
-    Write(Result<Vec<Outcome>, Refusal>, #[serde(deserialize_with = "if_present")] Option<Commit>),
+    /// To `Write`: one outcome for each write, in order, and a commit that covers the writes.
+    Write(Result<Vec<Outcome>, Refusal>, Option<Commit>),
     /// To `Admin`.
     Admin(Result<(), AdminRefusal>),
     /// The node's engine has stopped, or the node must not vote yet. The text is for people.
@@ -209,18 +206,4 @@ pub enum AdminRefusal {
     /// The author may not make the request.
     #[error(transparent)]
     Denied(AccessError),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn read_indices_work_with_nodes_of_3_2() {
-        assert!(matches!(postcard::from_bytes(&[4]), Ok(Call::ReadIndex(None))));
-        let follower = FollowerState { term: 7, applied: 9 };
-        let sent = postcard::to_stdvec(&Call::ReadIndex(Some(follower))).unwrap();
-        assert_eq!(postcard::from_bytes(&sent), Ok(4_u8), "an older node reads only the variant");
-        assert!(matches!(postcard::from_bytes(&sent), Ok(Call::ReadIndex(Some(read))) if read == follower));
-    }
 }

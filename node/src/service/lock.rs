@@ -34,8 +34,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::model::{
-    Author, ClusterVersion, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin,
-    PageQuery, Put, ReadError, Step, Txn, WriteError,
+    Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
+    ReadError, Step, Txn, WriteError,
 };
 use crate::service::kv::Keyspace;
 
@@ -261,7 +261,7 @@ impl<'a> Waiter<'a> {
                 (None, Some(written)) if queue.first().is_none_or(|holder| holder.token > written) => {
                     return Err(self.why_deleted().await);
                 }
-                (None, _) => written = self.own(self.create(), None).await?,
+                (None, _) => written = self.own(self.create()).await?,
                 (Some(0), _) => {
                     let own = &queue[0];
                     if written == Some(own.modified) || self.claim(own).await? {
@@ -271,7 +271,7 @@ impl<'a> Waiter<'a> {
                 }
                 (Some(place), None) => {
                     let rewrite = self.rewrite(&queue[place - 1..=place]);
-                    written = self.own(rewrite, Some(queue[place].token)).await?;
+                    written = self.own(rewrite).await?;
                 }
                 (Some(place), Some(_)) => {
                     if !self.changed(&queue[place - 1], revision, until).await? {
@@ -304,24 +304,17 @@ impl<'a> Waiter<'a> {
     }
 
     /// Writes the key as its owner, and returns the revision. `None`: the queue has changed, and nothing was written.
-    /// `token` is the create revision of the key, if it exists.
     ///
     /// The write is a part of the cleanup. It may commit long after this call has ended, and must be undone then.
-    async fn own(&mut self, txn: Txn, token: Option<u64>) -> Result<Option<u64>, WriteError> {
+    async fn own(&mut self, txn: Txn) -> Result<Option<u64>, WriteError> {
         let keyspace = self.keyspace.clone();
         let key = self.key.clone();
         let author = self.request.author.clone();
-        let name = self.request.name.clone();
-        let has_old_nodes = keyspace.version() < ClusterVersion::V3_4;
         let (answer, answered) = oneshot::channel();
         self.cleanup = Some(Cleanup::prepare(self.keyspace, async move {
             let written = put_if(&keyspace, txn, &author, FOR_EVER).await;
             let _: Result<_, _> = answer.send(written.clone());
             let revision = written.ok().flatten()?;
-            if has_old_nodes {
-                // A node of release 3.3 reports a lock without a claim. It also keeps the place of Muster's own clients.
-                return name.is_of_etcd.then(|| delete_unless_first(name, key, token.unwrap_or(revision), revision));
-            }
             Some(Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
         }));
         match timeout(self.request.timeout, answered).await {
@@ -388,16 +381,6 @@ impl Cleanup {
 async fn put_if(keyspace: &Keyspace, txn: Txn, author: &Author, timeout: Duration) -> Result<Option<u64>, WriteError> {
     let result = keyspace.txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
-}
-
-/// Deletes a key that has these create and modify revisions, unless it is the oldest one of its lock.
-fn delete_unless_first(name: LockName, key: Bytes, created: u64, modified: u64) -> Operation {
-    let key = Keys::One(key);
-    let is_unchanged = Compare { keys: key.clone(), relation: Relation::Equal, field: Field::Modify(modified) };
-    let delete = Txn { compares: vec![is_unchanged], then: vec![Step::Delete(key)], otherwise: Vec::new() };
-    let all = Keys::Prefix(name.prefix);
-    let is_first = Compare { keys: all, relation: Relation::Greater, field: Field::Create(created - 1) };
-    Operation::Txn(Arc::new(Txn { compares: vec![is_first], then: Vec::new(), otherwise: vec![Step::Txn(delete)] }))
 }
 
 /// The condition that a key has this create revision; 0: that it is absent.

@@ -35,7 +35,7 @@ impl Admin {
         );
         into.gauge(
             "muster_cluster_version",
-            "Cluster version: 1 once all nodes run release 3.4.",
+            "Cluster version: 1 has the rules of release 3.4.",
             u32::from(self.view.version().0),
         );
         into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());

@@ -17,6 +17,7 @@ use crate::members::context::Context;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::{Gossip, STAMP_FILE};
 use crate::members::identity::Identity;
+use crate::members::roster::Card;
 use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
@@ -147,7 +148,8 @@ impl Parts {
         };
         let context = Context { flags: Arc::new(flags.clone()), identity: Arc::new(Mutex::new(identity)), discovery };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
-        let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id());
+        let why_refused = |metadata: &[u8]| Card::decode(metadata)?.outdated_warning();
+        let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id(), why_refused);
         let members = gossip.members.clone();
         let replication =
             Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;

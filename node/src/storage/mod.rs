@@ -52,9 +52,9 @@ use self::log::{Log, LogOptions};
 use self::ring::{Failure, RingMember, RingStore};
 use self::state::{State, StateError};
 
-/// The format of the data dir as a whole, while its cluster may have nodes of release 3.3.
+/// The format of the data dir as a whole, at cluster version 0. Release 3.3 can still open it.
 const FORMAT: u16 = 4;
-/// The format once all nodes run release 3.4. Earlier releases refuse it, because they cannot read the log.
+/// The format from cluster version 1 on. Releases before 3.4 refuse it, because they cannot read the log.
 const NEWEST_FORMAT: u16 = 5;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.

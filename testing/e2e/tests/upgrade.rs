@@ -7,15 +7,21 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use muster_api::lease::Holder;
 use muster_client::Client;
 use muster_client::http::{Credentials, Login};
+use muster_cluster::runtime::{self, Options, StampFile};
+use muster_cluster::swim::Config;
 use muster_e2e::cli::muster;
-use muster_e2e::cluster::SOON;
+use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Answer, Http};
 use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket};
+use uuid::Uuid;
 
 /// 10 s more than programs of the previous release need to stop.
 const STOP: Duration = Duration::from_secs(10);
@@ -82,8 +88,31 @@ async fn leads(cluster: &mut Cluster, node: usize) {
     assert_eq!(cluster.settled().await, node);
 }
 
-/// Writes and reads through every node, with linearizable and local reads.
+/// Uses keys, the ring, sessions and locks through every node.
 async fn serves(cluster: &Cluster, step: &str) {
+    serves_keys(cluster, step).await;
+    for node in 0..3 {
+        let here = |path: &str| cluster.nodes[node].url(path);
+        let next = |path: &str| cluster.nodes[(node + 1) % 3].url(path);
+
+        let key = format!("/d/{step}/through/{node}");
+        cluster.http.put(here(&key), step.to_owned()).ok().await;
+        assert_eq!(cluster.http.get(next(&key)).ok().await.text(), step);
+
+        let write = format!("{}-1-1", Uuid::new_v4().simple());
+        let first = cluster.http.put(here("/kv/retried"), "").query("session", &write).ok().await;
+        let retry = cluster.http.put(next("/kv/retried"), "").query("session", &write).ok().await;
+        assert_eq!(retry.revision(), first.revision());
+
+        let acquire = json!({"ttl": "1h"});
+        let holder: Holder = cluster.http.post(here("/locks/turn"), &acquire).ok().await.json();
+        cluster.http.post(next("/locks/turn"), &acquire).expect(409).await;
+        cluster.http.delete(next("/locks/turn")).query("token", holder.token).ok().await;
+    }
+}
+
+/// Writes and reads through every node, with linearizable and local reads.
+async fn serves_keys(cluster: &Cluster, step: &str) {
     for node in 0..3 {
         let url = cluster.nodes[node].url(&format!("/kv/{step}/through/{node}"));
         let put = cluster.http.put(&url, step.to_owned()).ok().await;
@@ -98,7 +127,7 @@ async fn serves(cluster: &Cluster, step: &str) {
 }
 
 /// Adds the user root, whom the test uses from now on, and the user `writer`.
-async fn add_users(cluster: &mut Cluster) {
+async fn add_users(cluster: &mut Cluster, through: usize) {
     cluster.http = Http::logged_in(&login("root"));
     for change in [
         json!({"add_user": {"user": "root", "password": "secret"}}),
@@ -107,7 +136,7 @@ async fn add_users(cluster: &mut Cluster) {
         json!({"allow": {"role": "up", "permission": {"access": "write", "keys": {"prefix": "up"}}}}),
         json!({"grant_role": {"user": "writer", "role": "up"}}),
     ] {
-        cluster.http.post(cluster.nodes[0].url("/users"), &change).ok().await;
+        cluster.http.post(cluster.nodes[through].url("/users"), &change).ok().await;
     }
 }
 
@@ -179,21 +208,25 @@ async fn a_rolling_upgrade_fails_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_and_retries_survive_a_rolling_upgrade() {
+async fn users_retries_and_locks_survive_a_rolling_upgrade() {
     if skipped() {
         return;
     }
     let mut cluster = old_cluster().await;
-    add_users(&mut cluster).await;
+    add_users(&mut cluster, 0).await;
     cluster.same_everywhere("").await;
     let in_session = |cluster: &Cluster, node: usize| {
         cluster.http.put(cluster.nodes[node].url("/kv/once"), "").query("session", format!("{:032x}-1-1", 7)).ok()
     };
     let first = in_session(&cluster, 0).await.revision();
+    let holder: Holder =
+        cluster.http.post(cluster.nodes[0].url("/locks/held"), &json!({"ttl": "1h"})).ok().await.json();
     let mut histories = Vec::new();
     for node in 0..3 {
         histories.extend(replaced(&mut cluster, node, binaries::program("muster-node"), &format!("up{node}")).await);
         assert_eq!(in_session(&cluster, node).await.revision(), first);
+        assert_eq!(cluster.http.get(cluster.nodes[node].url("/locks/held")).ok().await.json::<Holder>(), holder);
+        Http::logged_in(&login("writer")).put(cluster.nodes[node].url("/kv/forbidden"), "").expect(403).await;
     }
     has_new_version(&cluster).await;
     assert_eq!(in_session(&cluster, 0).await.revision(), first);
@@ -203,38 +236,56 @@ async fn users_and_retries_survive_a_rolling_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upgraded_cluster_refuses_the_previous_release() {
+async fn the_previous_release_joins_a_new_cluster() {
     if skipped() {
         return;
     }
-    let new = binaries::program("muster-node");
     let mut cluster = Plan::new(1).args(&PATIENT).start().await;
-    has_new_version(&cluster).await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "").ok().await;
-
-    let first = &mut cluster.nodes[0];
-    first.kill();
-    first.process.run_as(old("muster-node"));
-    first.spawn();
-    assert!(!first.process.wait(SOON).await.success());
-    assert!(first.process.has_logged("written by a newer release"), "{}", first.process.run_log());
-    first.process.run_as(new.clone());
-    first.start().await;
+    for _ in 0..2 {
+        let late = cluster.add(&[]);
+        cluster.nodes[late].process.run_as(old("muster-node"));
+        cluster.nodes[late].start().await;
+    }
     cluster.settled().await;
+    leads(&mut cluster, 1).await;
+    // Release 3.4 creates the ring and the first user only if the metadata of all nodes has their flags.
+    cluster.http.put(cluster.nodes[1].url("/d/first"), "").ok().await;
+    add_users(&mut cluster, 1).await;
+    assert!(cluster.same_everywhere("").await.contains_key("kept"));
+    serves(&cluster, "mixed").await;
+}
 
-    let late = cluster.add(&[]);
-    cluster.nodes[late].process.run_as(old("muster-node"));
-    cluster.nodes[late].start().await;
-    let warned = async || cluster.nodes[0].process.has_logged("runs an older release").then_some(());
-    eventually("the leader warns", SOON, warned).await;
-    cluster.http.put(cluster.nodes[0].url("/kv/later"), "").ok().await;
+/// A member of gossip with the metadata of release 3.3 plays the old node, so this test needs no old binaries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_before_3_4_is_refused_and_told_why() {
+    const ADVICE: &str = "upgrade it to 3.4 first";
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let tcp = TcpListener::bind((own_loopback(), 0)).await.unwrap();
+    let address = tcp.local_addr().unwrap();
+    let udp = UdpSocket::bind(address).await.unwrap();
+    let stamps = StampFile::new(cluster.folder("stamp"));
+    let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
+    options.seeds = vec![node.peer().to_string()];
+    options.metadata = b"\x03old\x03h:1\0\0\x02\0\x02\0\x01\x01".to_vec().into();
+    let (old_node, _incoming) = runtime::Cluster::start(options, udp, tcp).await.unwrap();
+
+    eventually("the node warns", SOON, async || node.process.has_logged(ADVICE).then_some(())).await;
+    eventually("the status has the advice", SOON, async || {
+        cluster.status(0).await.network.pop()?.last_error.filter(|why| why.contains(ADVICE))
+    })
+    .await;
+
+    let mut calls = old_node.open_stream(node.peer(), 17).await.unwrap();
+    // A frame of one byte: the hello of a node without a cluster.
+    calls.write_all(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).await.unwrap();
+    let mut answer = Vec::new();
+    calls.read_to_end(&mut answer).await.unwrap();
+    assert!(answer.ends_with(ADVICE.as_bytes()), "{}", answer.escape_ascii());
+
+    cluster.http.put(node.url("/kv/later"), "").ok().await;
     assert!(cluster.status(0).await.learners.is_empty());
-    cluster.nodes[late].stop().await;
-    cluster.nodes[late].process.run_as(new);
-    cluster.nodes[late].start().await;
-    cluster.settled().await;
-    let there = cluster.same_everywhere("").await;
-    assert!(there.contains_key("kept") && there.contains_key("later"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<D
 }
 
 pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::model::Written, Status> {
-    call.app.gate.allow_operation(&call.caller, &operation, call.timeout).await?;
+    call.app.gate.allow_operation(&call.caller, &operation)?;
     Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
 }
 
@@ -103,14 +103,14 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         keyspace.await_leader_contact(call.timeout).await?;
     }
     let operation = Operation::Txn(txn.clone());
-    call.app.gate.allow_operation(&call.caller, &operation, call.timeout).await?;
+    call.app.gate.allow_operation(&call.caller, &operation)?;
     let read_keys = reads.keys();
     let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.allow_read(&call.caller, keys));
     allow_reads()?;
     let (response, revision) = if txn.only_reads() {
         let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, Some(reader));
         let reading = Box::pin(keyspace.read(None, call.freshness(!linearizable), call.timeout, read)).await?;
-        call.app.gate.allow_operation(&call.caller, &operation, call.timeout).await?;
+        call.app.gate.allow_operation(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {
         let deadline = Instant::now() + call.timeout;

@@ -404,7 +404,7 @@ pub(super) async fn write(
         Box::pin(super::let_in(app, request, Level::User)).await?;
     }
     let origin = options.origin(request, &operation)?;
-    app.gate.allow_operation(&caller(request), &operation, options.timeout).await?;
+    app.gate.allow_operation(&caller(request), &operation)?;
     app.keyspace.write(operation, origin, options.timeout).await.map_err(|error| match error {
         // A deleted key has no `ETag`. This node has applied the write, so its revision includes the delete.
         WriteError::ConditionFailed { .. } => ApiError::from(error).at_revision(app.keyspace.revision()),

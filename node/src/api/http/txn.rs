@@ -38,11 +38,11 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
     let txn = Arc::new(checked(given, app.limits)?);
     let operation = Operation::Txn(txn.clone());
-    app.gate.allow_operation(&caller(request), &operation, options.timeout).await?;
+    app.gate.allow_operation(&caller(request), &operation)?;
     let origin = options.origin(request, &operation)?;
     let done = app.keyspace.txn(txn.clone(), origin, options.timeout).await?;
     if txn.only_reads() {
-        app.gate.allow_operation(&caller(request), &operation, options.timeout).await?;
+        app.gate.allow_operation(&caller(request), &operation)?;
     }
     let results = txn.steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
         (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },

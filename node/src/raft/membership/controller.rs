@@ -30,8 +30,6 @@ struct Memory {
     caught_up: BTreeMap<Uuid, Instant>,
     /// The last refusal that was logged. A refused change is tried again at each look.
     refused: String,
-    /// The members whose release is too old for the cluster version. The leader warns once about each.
-    outdated: BTreeSet<Uuid>,
 }
 
 /// Runs until the node stops.
@@ -56,23 +54,10 @@ pub(in crate::raft) async fn run(cluster: Arc<ClusterView>, calls: Calls) {
             memory = Memory::default();
             continue;
         }
-        note_outdated(&cluster, &mut memory.outdated);
         if let Some(change) = rules::next_change(&look(&cluster, &mut memory)) {
             make(&cluster, change, &mut memory.refused).await;
         }
         remind_removed(&cluster, &calls);
-    }
-}
-
-fn note_outdated(cluster: &ClusterView, outdated: &mut BTreeSet<Uuid>) {
-    let warned = std::mem::take(outdated);
-    let version = cluster.version();
-    for (id, entry) in cluster.roster().members.iter().filter(|(_, entry)| entry.state.is_live()) {
-        let Some(warning) = entry.card.outdated_warning(version) else { continue };
-        outdated.insert(*id);
-        if !warned.contains(id) {
-            log::warn!("{warning}");
-        }
     }
 }
 
@@ -96,8 +81,6 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
     let lag = |id: &Uuid| matched(id).filter(|_| silent_for(id) < cluster.lately / 2).map(|at| last.saturating_sub(at));
     // A removed learner only hands off its data of the ring, and gets no vote.
     let lag = |id: &Uuid| lag(id).filter(|_| !cluster.is_removed(*id));
-    // An outdated learner may lack only a few entries, but it cannot read them.
-    let lag = |id: &Uuid| lag(id).filter(|_| !memory.outdated.contains(id));
     let learners: BTreeMap<Uuid, Option<u64>> =
         membership.learner_ids().map(Uuid::from).map(|id| (id, lag(&id))).collect();
     let caught_up = learners.iter().filter(|(_, lag)| lag.is_some_and(|lag| lag <= CAUGHT_UP));
@@ -131,7 +114,7 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
         let removed = if failed { cluster.is_removed(id) } else { cluster.may_go(id) };
         // If two nodes run under one identity, neither is added as long as both run. A member is not removed for that,
         // and nothing that gossip says costs a voter its vote.
-        let may_join = !duplicate && !memory.outdated.contains(&id);
+        let may_join = !duplicate && entry.is_none_or(|entry| !entry.card.is_outdated());
         let eligible = !removed && (voters.contains(&id) || !elsewhere && (learners.contains_key(&id) || may_join));
         let caught_up_for = memory.caught_up.get(&id).map_or(Duration::ZERO, |since| now.duration_since(*since));
         nodes.insert(id, rules::Node { life, eligible, caught_up_for, silent_for });

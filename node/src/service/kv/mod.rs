@@ -118,11 +118,6 @@ impl Keyspace {
         self.view.leader()
     }
 
-    /// The cluster version, as far as this node has applied.
-    pub fn version(&self) -> ClusterVersion {
-        self.view.version()
-    }
-
     /// Follows the users and roles.
     pub fn users(&self) -> watch::Receiver<Arc<Users>> {
         self.state.users()
@@ -167,7 +162,7 @@ impl Keyspace {
         })
     }
 
-    /// Waits until the history has begun, which is the sign that all nodes understand the commands of release 3.1.
+    /// Waits until the history has begun. The first leader of a new or restored cluster begins it.
     pub async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
         if self.history().is_some() {
             return Ok(());
@@ -181,28 +176,7 @@ impl Keyspace {
             () = sleep_until(deadline) => {}
             stopping = self.stopped() => return Err(stopping),
         }
-        Err(ReadError::NotReady(match self.view.without_history() {
-            old if old.is_empty() => format!("the history has not begun yet: {}", self.view.why_unanswered()),
-            old => format!("this call needs release 3.1 on all nodes; upgrade, start or remove {}", old.join(", ")),
-        }))
-    }
-
-    /// Waits until this node has applied a cluster version.
-    async fn wait_for_version(&self, version: ClusterVersion, deadline: Instant) -> Result<(), ReadError> {
-        let mut configuration = self.view.configuration();
-        let raised = async { configuration.wait_for(|now| ClusterVersion::of(now) >= version).await.is_ok() };
-        tokio::select! {
-            biased;
-            true = raised => return Ok(()),
-            () = sleep_until(deadline) => {}
-            stopping = self.stopped() => return Err(stopping),
-        }
-        Err(ReadError::NotReady(match self.view.without_version(version) {
-            old if old.is_empty() => format!("the upgrade is not complete yet: {}", self.view.why_unanswered()),
-            old => {
-                format!("this call needs this node's release on all nodes; upgrade, start or remove {}", old.join(", "))
-            }
-        }))
+        Err(ReadError::NotReady(format!("the history has not begun yet: {}", self.view.why_unanswered())))
     }
 
     /// Ends waiting requests, and refuses later ones that would have to wait.
@@ -304,7 +278,7 @@ async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
         if view.version() >= ClusterVersion::NEWEST {
             return;
         }
-        if view.without_version(ClusterVersion::NEWEST).is_empty() {
+        if view.all_know(ClusterVersion::NEWEST) {
             let raise = ClusterOperation::RaiseVersion(ClusterVersion::NEWEST);
             // The next turn retries if this fails.
             let _: Result<_, _> = proposer.propose_here(vec![raise.into()], Instant::now() + VERSION_TIMEOUT).await;

@@ -3,23 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_api::session::WriteId;
 use muster_ring_core::LayoutChange;
 use tokio::time::Instant;
 
 use super::{Keyspace, STOPPING};
-use crate::model::idempotency::REMEMBERED_MS;
-use crate::model::session::MAX_SESSIONS;
 use crate::model::users::UserChange;
 use crate::model::{
-    Author, ClusterOperation, ClusterVersion, Command, Operation, Origin, Outcome, ReadError, RetryMark, Step,
-    StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
+    Author, ClusterOperation, Command, Envelope, Operation, Origin, Outcome, ReadError, RetryMark, Step, StepResult,
+    Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
 use crate::storage::state::Reader;
-
-/// 9 min. The cluster forgets a session after ten, and an admitted write may wait for a minute before it is applied.
-const MAX_IDLE: Duration = Duration::from_millis(REMEMBERED_MS - 60_000);
 
 impl Keyspace {
     /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
@@ -93,21 +87,12 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let deadline = Instant::now() + timeout;
-        let old = self.view.without_users();
-        // Once there are users, all replicas know them.
-        if !old.is_empty() && self.users().borrow().changes == 0 {
-            let old = old.join(", ");
-            return Err(WriteError::NotReady(format!(
-                "users need release 3.2 on all nodes; upgrade, start or remove {old}"
-            )));
-        }
         self.administer(ClusterOperation::ChangeUsers(changes), author, deadline).await
     }
 
     /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
     pub async fn skip_to(&self, revision: u64, author: &Author, timeout: Duration) -> Result<u64, WriteError> {
         let deadline = Instant::now() + timeout;
-        self.wait_for_version(ClusterVersion::V3_4, deadline).await?;
         self.administer(ClusterOperation::SkipTo(revision), author, deadline).await?;
         Ok(revision.max(self.revision()))
     }
@@ -147,9 +132,6 @@ impl Keyspace {
         if self.view.cannot_apply() {
             return Err(WriteError::DiskFull(self.view.why_disk_full()));
         }
-        if operation.needs_history() {
-            self.wait_for_history(deadline).await?;
-        }
         match self.submit(Command::Kv(operation), origin, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::UnknownSession => Err(WriteError::UnknownSession),
@@ -164,11 +146,6 @@ impl Keyspace {
     /// A write without a session or a key gets a number in this node's own session. If the leader changes meanwhile,
     /// this node can send the write to the next one, and a plain HTTP client still gets a clear answer.
     async fn submit(&self, command: Command, mut origin: Origin, deadline: Instant) -> Result<Outcome, WriteError> {
-        if let Some(RetryMark::Session { id, .. }) = origin.mark
-            && self.version() < ClusterVersion::V3_4
-        {
-            self.check_session(id, deadline).await?;
-        }
         let mut leadership = self.view.leadership();
         let mut uncertain = false;
         // Once the ticket is dropped, replicas may refuse to apply the write.
@@ -184,8 +161,11 @@ impl Keyspace {
                     false => WriteError::NoLeader(self.view.why_unanswered()),
                 });
             }
+            if let Some(why) = self.view.why_no_upgrade() {
+                return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
+            }
             let leader = leadership.borrow_and_update().leader;
-            let write = Write { command: command.clone(), envelope: origin.envelope(self.version()) };
+            let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
                 // Replicas do not remember this refusal, so an earlier attempt may still be applied.
                 Ok(outcomes) if uncertain && outcomes == [Outcome::UnknownSession] => return Err(WriteError::Unknown),
@@ -210,24 +190,5 @@ impl Keyspace {
                 });
             }
         }
-    }
-
-    /// Refuses a write if the cluster may have forgotten its session: it could not tell a retry from a new write.
-    /// From [`ClusterVersion::V3_4`] on, the replicas decide this when they apply the write.
-    async fn check_session(&self, id: WriteId, deadline: Instant) -> Result<(), WriteError> {
-        let is_known = || match self.state.session_idle(id.session) {
-            Some(idle) => idle < MAX_IDLE,
-            // Only a session's first writes may open it.
-            None => id.settled_below == 1 && self.state.sessions() < MAX_SESSIONS,
-        };
-        if is_known() {
-            return Ok(());
-        }
-        // This node may not have applied the session's other writes yet.
-        self.linearize(deadline).await.map_err(|error| match error {
-            ReadError::Overloaded => WriteError::Overloaded,
-            error => WriteError::NoLeader(error.to_string()),
-        })?;
-        if is_known() { Ok(()) } else { Err(WriteError::UnknownSession) }
     }
 }

@@ -72,12 +72,11 @@ impl Planner {
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
         let wanted = self.wanted(&BTreeSet::new());
-        let old = self.old_members(&wanted);
-        if !old.is_empty() {
+        let unknown = self.unknown_members(&wanted);
+        if !unknown.is_empty() {
             let why = format!(
-                "the ring does not exist yet, and these nodes are away or have an older release: {}; start, upgrade or \
-                 remove them first",
-                old.join(", ")
+                "the ring does not exist yet, and these nodes are away: {}; start or remove them first",
+                unknown.join(", ")
             );
             return Err(RingError::NotReady(why));
         }
@@ -98,11 +97,11 @@ impl Planner {
         })
     }
 
-    /// Names of nodes whose release may not know the ring. They would stop at the first layout.
-    fn old_members(&self, wanted: &Wanted) -> Vec<String> {
+    /// Names of nodes that gossip does not know. The first layout needs their zones.
+    fn unknown_members(&self, wanted: &Wanted) -> Vec<String> {
         let roster = self.shared.members.borrow();
-        let is_old = |id: &Uuid| roster.members.get(id).is_none_or(|entry| !entry.card.knows_ring);
-        wanted.keys().filter(|id| **id != self.shared.me && is_old(id)).map(|id| roster.name(*id)).collect()
+        let is_unknown = |id: &Uuid| !roster.members.contains_key(id);
+        wanted.keys().filter(|id| **id != self.shared.me && is_unknown(id)).map(|id| roster.name(*id)).collect()
     }
 
     /// Runs until the node stops.
@@ -229,7 +228,7 @@ impl Planner {
     fn wanted(&self, dead: &BTreeSet<Uuid>) -> Wanted {
         let layout = self.shared.layout();
         let roster = self.shared.members.borrow();
-        let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| entry.card.knows_ring) {
+        let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| !entry.card.is_outdated()) {
             Some(entry) => entry.card.zone.clone(),
             // Gossip may not know a node that is away. Its slots stay where they are.
             None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),

@@ -22,8 +22,9 @@ impl Joining {
         let me = self.replication.view.me();
         if let Event::Joined(member) | Event::Updated(member) = &event
             && let Some(card) = Card::decode(&member.metadata)
-            && let Some(trouble) =
-                card.told_of_another(self.replication.view.cluster_id(), &self.replication.view.replaced())
+            && let Some(trouble) = card
+                .told_of_another(self.replication.view.cluster_id(), &self.replication.view.replaced())
+                .or_else(|| card.outdated_warning())
         {
             warn!("{trouble}");
         }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use log::debug;
 use muster_cluster::runtime::IncomingStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+use crate::members::roster::Roster;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
@@ -20,6 +21,7 @@ pub(super) async fn accept(
     storage: Arc<Storage>,
     replication: Arc<Replication>,
     ring: Arc<Ring>,
+    members: watch::Receiver<Arc<Roster>>,
     mut incoming: mpsc::Receiver<IncomingStream>,
 ) {
     let mut limits = ConnectionLimits::default();
@@ -28,8 +30,9 @@ pub(super) async fn accept(
         let storage = storage.clone();
         let replication = replication.clone();
         let ring = ring.clone();
+        let members = members.clone();
         let serving = tokio::spawn(async move {
-            if let Err(error) = serve(&storage, &replication, &ring, from, kind, stream).await {
+            if let Err(error) = serve(&storage, &replication, &ring, members, from, kind, stream).await {
                 debug!("a stream of kind {kind} from {from} ended: {error}");
             }
         });
@@ -41,11 +44,17 @@ async fn serve(
     storage: &Storage,
     replication: &Replication,
     ring: &Ring,
+    mut members: watch::Receiver<Arc<Roster>>,
     from: Uuid,
     kind: u8,
     mut stream: PeerStream,
 ) -> io::Result<()> {
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
+    let why_refused = |roster: &Roster| roster.members.get(&from)?.card.outdated_warning();
+    let refusal = why_refused(&members.borrow());
+    if let Some(why) = refusal {
+        return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
+    }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
         (None, Some(theirs)) => storage.set_cluster_id(theirs),
@@ -56,9 +65,18 @@ async fn serve(
         Err(error) => Welcome::NotReady(error.to_string()),
     };
     greeting::answer(&mut stream, &welcome).await?;
-    match welcome {
-        Welcome::Granted if kind == RING_STREAM => ring.serve(from, stream).await,
-        Welcome::Granted => replication.serve(from, kind, stream).await,
-        _ => Ok(()),
+    let serving = async {
+        match welcome {
+            Welcome::Granted if kind == RING_STREAM => ring.serve(from, stream).await,
+            Welcome::Granted => replication.serve(from, kind, stream).await,
+            _ => Ok(()),
+        }
+    };
+    // A peer may connect before gossip has brought its card.
+    let is_refused = async { members.wait_for(|roster| why_refused(roster).is_some()).await.is_ok() };
+    tokio::select! {
+        biased;
+        served = serving => served,
+        true = is_refused => Ok(()),
     }
 }

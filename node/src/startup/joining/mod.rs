@@ -43,7 +43,10 @@ pub struct Joining {
 impl Joining {
     /// Serves the connections that peers open, from now on.
     pub(crate) fn accept(&self, incoming: mpsc::Receiver<IncomingStream>) {
-        tokio::spawn(incoming::accept(self.storage.clone(), self.replication.clone(), self.ring.clone(), incoming));
+        let members = self.gossip.members.clone();
+        let accepting =
+            incoming::accept(self.storage.clone(), self.replication.clone(), self.ring.clone(), members, incoming);
+        tokio::spawn(accepting);
     }
 
     /// Founds or joins the cluster if there is none on the disk. Returns only when the node has to stop.

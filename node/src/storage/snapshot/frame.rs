@@ -16,7 +16,7 @@
 use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
-/// The newest format. A snapshot has the oldest one that fits its state, so that earlier releases can read it.
+/// The format of the frames. At cluster version 0, release 3.4 sends the same frames under a lower number.
 pub(super) const VERSION: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";

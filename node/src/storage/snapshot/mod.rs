@@ -18,10 +18,7 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 
 use super::log::free_bytes;
-use super::state::{
-    APPLIED, CLUSTER_VERSION, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, USERS, applied,
-    records,
-};
+use super::state::{APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, applied, records};
 use super::{Position, RESERVE};
 
 mod frame;
@@ -71,7 +68,6 @@ pub struct SnapshotReader {
     bytes: u64,
     expected_bytes: u64,
     stage: Stage,
-    version: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,19 +135,7 @@ impl SnapshotView {
             expected_bytes: (self.generation.engine()?.bytes() + history_bytes).max(1),
             _generation: self.generation.clone(),
             stage: Stage::Head,
-            version: self.format()?,
         })
-    }
-
-    /// The format of the frames. A release must refuse rows that it would ignore, such as the users.
-    fn format(&self) -> Result<u16, StateError> {
-        if self.snapshot.get(CLUSTER_VERSION)?.is_some() {
-            return Ok(frame::VERSION);
-        }
-        if self.snapshot.get(USERS)?.is_some() {
-            return Ok(3);
-        }
-        Ok(if self.history.is_some() { 2 } else { 1 })
     }
 }
 
@@ -161,7 +145,7 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head(self.version)
+                frame::head(frame::VERSION)
             }
             Stage::Rows => match self.events_frame()?.map_or_else(|| self.rows_frame(), |frame| Ok(Some(frame)))? {
                 Some(frame) => frame,

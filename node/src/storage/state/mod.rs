@@ -63,7 +63,7 @@ pub use reader::{Moment, Reader, Version};
 pub(super) use record::records;
 pub use rows::History;
 use rows::MEMBERSHIP;
-pub(super) use rows::{APPLIED, Applied, CLUSTER_VERSION, USERS};
+pub(super) use rows::{APPLIED, Applied};
 use sessions::{Sessions, Uses};
 
 /// The advice for a state that cannot be read.

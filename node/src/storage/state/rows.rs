@@ -43,11 +43,11 @@ pub(super) const DELETED: u8 = b'x';
 /// The row with the applied position. Every snapshot has it.
 pub(in crate::storage) const APPLIED: &[u8] = b"mapplied";
 /// The row of the cluster version, which is a value of the configuration.
-pub(in crate::storage) const CLUSTER_VERSION: &[u8] = b"cversion";
+pub(super) const CLUSTER_VERSION: &[u8] = b"cversion";
 /// The row of the ring's layout.
 pub(super) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
-pub(in crate::storage) const USERS: &[u8] = b"musers";
+pub(super) const USERS: &[u8] = b"musers";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 
@@ -65,7 +65,7 @@ pub(in crate::storage) struct Applied {
     pub(super) stamp_ms: u64,
     /// The applied part of the next entry.
     pub(super) part: Option<Part>,
-    /// `None` while nodes of release 3.0 may be in the cluster. Until then, the state changes exactly as theirs does.
+    /// `None` until the log begins the history. Earlier entries change the state exactly as they did in release 3.0.
     pub(in crate::storage) history: Option<History>,
 }
 

@@ -193,10 +193,6 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
     served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
     violations.extend(checkers::check(&record));
-    if plan.from.is_some() {
-        // Nodes of 3.3 do not read their own writes.
-        violations.retain(|violation| violation.checker != "own writes");
-    }
     Ok(Report { record, violations, logs })
 }
 
