@@ -13,7 +13,8 @@ use bytes::Bytes;
 use muster_ring_core::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::session::{WriteId, to_idempotency};
+use super::legacy::LegacyMark;
+use super::session::WriteId;
 use super::users::UserChange;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
 
@@ -26,13 +27,13 @@ pub struct Write {
     pub envelope: Envelope,
 }
 
-/// The [`Origin`] of a write in the log. Releases up to 3.3 read the first two variants, as an `Option`.
+/// The [`Origin`] of a write in the log. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Envelope {
     /// Replicas apply the write each time, and check no permissions.
     Bare,
-    /// Replicas apply the write once, and check no permissions.
-    Marked(Idempotency),
+    /// Replicas apply the write once, and check no permissions. Only earlier releases create this envelope.
+    Legacy(LegacyMark),
     /// Replicas check the author's permissions.
     Authored(Origin),
 }
@@ -117,15 +118,13 @@ pub enum ClusterOperation {
 impl Origin {
     /// A write that a node makes by itself. It needs no permission.
     pub const NODE: Self = Self { author: Author::Node, mark: None };
+}
 
-    /// The envelope that all replicas of a cluster with this version can read.
-    pub fn envelope(&self, version: ClusterVersion) -> Envelope {
-        match &self.mark {
-            _ if version >= ClusterVersion::V3_4 => Envelope::Authored(self.clone()),
-            None => Envelope::Bare,
-            Some(RetryMark::Key(idempotency)) => Envelope::Marked(idempotency.clone()),
-            Some(RetryMark::Session { id, .. } | RetryMark::NodeSession(id)) => Envelope::Marked(to_idempotency(*id)),
-        }
+#[cfg(test)]
+impl Envelope {
+    /// The envelope of a node's write with an idempotency key.
+    pub(crate) fn keyed(idempotency: Idempotency) -> Self {
+        Self::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), ..Origin::NODE })
     }
 }
 
@@ -252,7 +251,7 @@ mod tests {
 
     #[test]
     fn commands_are_encoded_as_in_release_2_4() {
-        let idempotency = |key: &str, digest| Envelope::Marked(Idempotency { key: key.to_owned(), digest });
+        let idempotency = |key: &str, digest| Envelope::Legacy(LegacyMark::new(key, digest));
         let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
         let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };

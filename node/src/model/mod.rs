@@ -8,6 +8,7 @@ pub mod error;
 pub mod event;
 pub mod idempotency;
 pub mod keys;
+pub mod legacy;
 pub mod lessor;
 pub mod operation;
 pub mod reading;

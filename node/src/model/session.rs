@@ -10,10 +10,7 @@ pub use muster_api::session::WriteId;
 use serde::{Deserialize, Serialize};
 
 use super::idempotency::REMEMBERED_MS;
-use super::operation::{Idempotency, Outcome};
-
-/// Begins the idempotency keys of session writes in the log. Keys that callers choose are visible text.
-const MARK: char = '\u{1}';
+use super::operation::Outcome;
 
 /// 65,536 sessions take about 50 MB on each node. Clients beyond that send idempotency keys, which are kept on disk.
 /// Replicas decide by this number, so a change needs a new cluster version.
@@ -22,7 +19,7 @@ pub const MAX_SESSIONS: usize = 1 << 16;
 /// The owner of a session. New variants go at the end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SessionOwner {
-    /// The session began without authentication, or under release 3.3. The next user that writes in it owns it.
+    /// The session began without authentication, or with a legacy mark. The next user that writes in it owns it.
     #[default]
     Unknown,
     /// A node.
@@ -44,23 +41,6 @@ impl SessionOwner {
     }
 }
 
-/// A session write as release 3.3 has it in the log: a key that no caller can choose, and `settled_below` in place of
-/// the digest.
-pub fn to_idempotency(id: WriteId) -> Idempotency {
-    let WriteId { session, number, settled_below } = id;
-    Idempotency { key: format!("{MARK}{session:032x}-{number:x}"), digest: settled_below }
-}
-
-/// The inverse of [`to_idempotency`]. `None` for a caller's key, and for writes that a node of release 2.2 forwarded:
-/// those do not say what is settled.
-pub fn from_idempotency(idempotency: &Idempotency) -> Option<WriteId> {
-    let (session, number) = idempotency.key.strip_prefix(MARK)?.split_once('-')?;
-    let session = u128::from_str_radix(session, 16).ok()?;
-    let number = u64::from_str_radix(number, 16).ok()?;
-    let settled_below = idempotency.digest;
-    (1..=number).contains(&settled_below).then_some(WriteId { session, number, settled_below })
-}
-
 /// The outcomes that the state remembers for one session. They are the same on every replica after the same entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SessionOutcomes {
@@ -72,7 +52,7 @@ pub struct SessionOutcomes {
 /// An applied write of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionWrite {
-    /// The digest of its request. Writes in a node's own session and writes of release 3.3 have none.
+    /// The digest of its request. Writes in a node's own session and writes with a legacy mark have none.
     pub digest: Option<u64>,
     /// Its outcome.
     pub outcome: Outcome,
@@ -188,25 +168,5 @@ mod tests {
         assert!(!session.is_forgotten(5_000 + REMEMBERED_MS - 1));
         assert!(session.is_forgotten(5_000 + REMEMBERED_MS));
         assert!(!session.is_forgotten(0));
-    }
-
-    #[test]
-    fn only_session_writes_are_read_as_such_from_the_log() {
-        let id = WriteId { session: u128::MAX - 1, number: 0x1f, settled_below: 0x1e };
-        assert_eq!(to_idempotency(id).key, "\u{1}fffffffffffffffffffffffffffffffe-1f");
-        assert_eq!(from_idempotency(&to_idempotency(id)), Some(id));
-        for (key, digest) in [
-            ("0000-1", 1),
-            ("\u{1}0000", 1),
-            ("\u{1}0000-", 1),
-            ("\u{1}zz-1", 1),
-            ("\u{1}0000-zz", 1),
-            // Release 2.2 does not say what is settled.
-            ("\u{1}00000000000000000000000000000001-1", 0),
-            // Settled beyond the write itself.
-            ("\u{1}00000000000000000000000000000001-1", 2),
-        ] {
-            assert_eq!(from_idempotency(&Idempotency { key: key.into(), digest }), None, "{key:?} {digest}");
-        }
     }
 }

@@ -368,7 +368,7 @@ mod tests {
         let operation = Operation::Put(put, Condition::ModifiedAt(vec![u64::MAX; 64]));
         Write {
             command: Command::Kv(operation),
-            envelope: Envelope::Marked(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
+            envelope: Envelope::keyed(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
         }
     }
 

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use lsm_tree::AbstractTree;
 use rand::rngs::StdRng;
@@ -47,7 +48,7 @@ fn nth(index: u64) -> Entry {
         4 => ClusterOperation::Configure { name: format!("setting/{index}"), value: text.clone() }.into(),
         5 => Write {
             command: Command::Kv(put(&key(index), &text)),
-            envelope: Envelope::Marked(Idempotency { key: format!("retry {index}"), digest: index }),
+            envelope: Envelope::keyed(Idempotency { key: format!("retry {index}"), digest: index }),
         },
         _ => put(&key(index), &text).into(),
     };

@@ -13,8 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use muster_ring_core::Layout;
@@ -64,7 +63,7 @@ pub(super) use record::records;
 pub use rows::History;
 use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, Applied};
-use sessions::{Sessions, Uses};
+use sessions::Sessions;
 
 /// The advice for a state that cannot be read.
 pub const REPLACE: &str = "check the disk, put this data dir aside and start with an empty one, and with --join \
@@ -95,7 +94,8 @@ pub struct State {
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
     users: watch::Sender<Arc<Users>>,
-    session_uses: Arc<Uses>,
+    /// The number of sessions. Unlike the sessions, it can be read while a batch is applied.
+    session_count: AtomicUsize,
     /// The size limit of the history in bytes.
     history_limit: AtomicU64,
     holds: history::Holds,
@@ -176,8 +176,7 @@ impl State {
         engine.begin_at(applied.position);
         engine.events().open(applied.history.unwrap_or_default())?;
         let lessor = read::lessor(&generation).map_err(damaged)?;
-        let session_uses = Arc::<Uses>::default();
-        let sessions = Sessions::load(&generation, session_uses.clone()).map_err(damaged)?;
+        let sessions = Sessions::load(&generation).map_err(damaged)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(damaged)?;
         let progress = publishable(&applied);
         Ok(Self {
@@ -190,12 +189,12 @@ impl State {
             avoid_cache: AtomicBool::new(applied.is_amid_a_write()),
             lessor: Mutex::new(lessor),
             staging: Mutex::new(()),
+            session_count: AtomicUsize::new(sessions.count()),
             applier: Mutex::new(ApplierState::new(applied, sessions)),
             progress: watch::Sender::new(progress),
             configuration: watch::Sender::new(Arc::new(configuration)),
             layout: watch::Sender::new(Arc::new(layout)),
             users: watch::Sender::new(Arc::new(users)),
-            session_uses,
             history_limit: AtomicU64::new(u64::MAX),
             holds: Arc::default(),
             written_beside: AtomicU64::new(0),
@@ -276,14 +275,9 @@ impl State {
         self.users.subscribe()
     }
 
-    /// How long ago the last write of a session was applied here; `None` for a session that is not known.
-    pub fn session_idle(&self, session: u128) -> Option<Duration> {
-        self.session_uses.idle(session)
-    }
-
     /// How many sessions are remembered.
     pub fn sessions(&self) -> usize {
-        self.session_uses.count()
+        self.session_count.load(Ordering::Relaxed)
     }
 
     /// The membership that was applied last.
@@ -383,7 +377,7 @@ impl State {
         let mut applier = self.applier()?;
         let generation = staged.generation;
         let applied = applied(&generation)?;
-        let sessions = Sessions::load(&generation, self.session_uses.clone())?;
+        let sessions = Sessions::load(&generation)?;
         let cluster = ClusterRows::latest(&generation)?;
         let lessor = read::lessor(&generation)?;
         self.raise_format(ClusterVersion::of(&cluster.configuration))?;
@@ -412,6 +406,7 @@ impl State {
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(&self.dir).map_err(|error| StateError(error.to_string()))?;
         self.progress.send_replace(publishable(&applied));
+        self.session_count.store(sessions.count(), Ordering::Relaxed);
         *applier = ApplierState::new(applied, sessions);
         self.publish(cluster);
         Ok(())

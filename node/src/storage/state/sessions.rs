@@ -4,11 +4,8 @@
 //! whole rows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
 
 use super::generation::Generation;
 use super::rows::{self, SESSION};
@@ -16,7 +13,6 @@ use super::{REPLACE, StateError};
 use crate::model::Outcome;
 use crate::model::idempotency::REMEMBERED_MS;
 use crate::model::session::{Past, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
-use crate::uptime::Uptime;
 
 /// Writes of a row.
 const NUMBERS: u64 = 32;
@@ -33,25 +29,6 @@ pub(super) struct Sessions {
     touched: BTreeSet<u128>,
     /// Rows of forgotten sessions.
     removed: Vec<Vec<u8>>,
-    uses: Arc<Uses>,
-}
-
-/// When the last write of each session was applied here. Unlike the sessions, it can be read while a batch is applied.
-#[derive(Debug, Default)]
-pub(super) struct Uses(RwLock<HashMap<u128, Uptime>>);
-
-impl Uses {
-    pub(super) fn idle(&self, session: u128) -> Option<Duration> {
-        self.0.read().get(&session).map(|last| last.elapsed())
-    }
-
-    pub(super) fn count(&self) -> usize {
-        self.0.read().len()
-    }
-
-    fn change(&self, change: impl FnOnce(&mut HashMap<u128, Uptime>)) {
-        change(&mut self.0.write());
-    }
 }
 
 /// A row and its new value; `None`: removed.
@@ -59,7 +36,7 @@ pub(super) type Change = (Vec<u8>, Option<Bytes>);
 
 /// The start of a row: the lowest number that is not settled, the stamp, and the outcomes with their places in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The rest of a row: the owner, and a digest for each outcome. Release 3.3 neither writes nor reads it.
+/// The rest of a row: the owner, and a digest for each outcome. The rows of release 3.3 end before it.
 type RowEnd = (SessionOwner, Vec<Option<u64>>);
 
 /// A session, and its rows on disk.
@@ -74,9 +51,9 @@ struct Kept {
 }
 
 impl Sessions {
-    /// Reads them from an engine, and publishes them in `uses` from then on.
-    pub(super) fn load(generation: &Generation, uses: Arc<Uses>) -> Result<Self, StateError> {
-        let mut sessions = Self { uses, ..Self::default() };
+    /// Reads them from an engine.
+    pub(super) fn load(generation: &Generation) -> Result<Self, StateError> {
+        let mut sessions = Self::default();
         for row in generation.engine()?.snapshot().prefix(&[SESSION]) {
             let (row, value) = row?;
             let unreadable =
@@ -97,9 +74,12 @@ impl Sessions {
             kept.stored.insert(at);
         }
         sessions.by_age = sessions.by_id.iter().map(|(id, kept)| (kept.session.stamp_ms(), *id)).collect();
-        let now = Uptime::now();
-        sessions.uses.change(|uses| *uses = sessions.by_id.keys().map(|id| (*id, now)).collect());
         Ok(sessions)
+    }
+
+    /// The number of sessions.
+    pub(super) fn count(&self) -> usize {
+        self.by_id.len()
     }
 
     /// The owner of a session; `None`: there is no such session.
@@ -120,8 +100,6 @@ impl Sessions {
     /// Remembers the outcome of a write.
     pub(super) fn remember(&mut self, id: WriteId, owner: SessionOwner, write: SessionWrite, now_ms: u64) {
         if !self.by_id.contains_key(&id.session) {
-            // Replicas of release 3.3 expire sessions here, and only here.
-            self.expire(now_ms);
             self.by_age.insert((now_ms, id.session));
         }
         let kept = self.claim(id.session, owner);
@@ -152,7 +130,6 @@ impl Sessions {
                     self.by_owner.insert(kept.owner, count - 1);
                 }
                 self.removed.extend(kept.stored.into_iter().map(|at| rows::session_row(id, at)));
-                self.uses.change(|uses| _ = uses.remove(&id));
             } else {
                 self.by_age.insert((kept.session.stamp_ms(), id));
                 self.by_id.insert(id, kept);
@@ -163,12 +140,7 @@ impl Sessions {
     /// The rows that the next batch has to change.
     pub(super) fn rows(&mut self) -> Result<Vec<Change>, StateError> {
         let mut rows: Vec<_> = std::mem::take(&mut self.removed).into_iter().map(|row| (row, None)).collect();
-        let touched = std::mem::take(&mut self.touched);
-        if !touched.is_empty() {
-            let now = Uptime::now();
-            self.uses.change(|uses| uses.extend(touched.iter().map(|id| (*id, now))));
-        }
-        for id in touched {
+        for id in std::mem::take(&mut self.touched) {
             let Some(Kept { session, owner, stored, changed }) = self.by_id.get_mut(&id) else { continue };
             let lowest = session.settled_below() / NUMBERS;
             let open = stored.split_off(&lowest);
@@ -199,11 +171,12 @@ mod tests {
     use super::super::tests::{crash, entry, open, put};
     use super::super::{Entry, State};
     use super::*;
-    use crate::model::session::to_idempotency;
-    use crate::model::{Command, Envelope, Write};
+    use crate::model::legacy::LegacyMark;
+    use crate::model::{Command, Envelope, Origin, RetryMark, Write};
 
     fn write(id: WriteId) -> Write {
-        Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Marked(to_idempotency(id)) }
+        let origin = Origin { mark: Some(RetryMark::NodeSession(id)), ..Origin::NODE };
+        Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Authored(origin) }
     }
 
     fn apply(state: &State, index: u64, stamp_ms: u64, id: WriteId) -> Outcome {
@@ -225,12 +198,28 @@ mod tests {
         assert_eq!((rows_on_disk(&state), state.sessions()), (1, 1));
         apply(&state, 200, REMEMBERED_MS - 1, Session::new(2).begin().id());
         assert_eq!((rows_on_disk(&state), state.sessions()), (2, 2), "the first may only be idle");
-        assert!(state.session_idle(1).is_some());
         apply(&state, 201, 3 * REMEMBERED_MS, Session::new(3).begin().id());
         assert_eq!((rows_on_disk(&state), state.sessions()), (1, 1));
-        assert!(state.session_idle(1).is_none());
         drop(state);
         assert_eq!(open(&dir).sessions(), 1);
+    }
+
+    #[test]
+    fn only_a_new_legacy_session_expires_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        let sessions_after = |index, stamp_ms, key| {
+            let write = Write { envelope: Envelope::Legacy(LegacyMark::new(key, 1)), ..put("k", "v").into() };
+            state.apply(&[entry(index, stamp_ms, vec![write])]).unwrap();
+            state.sessions()
+        };
+        assert_eq!(sessions_after(0, 0, "\u{1}a-1"), 1);
+        assert_eq!(sessions_after(1, 0, "\u{1}b-1"), 2);
+        assert_eq!(sessions_after(2, REMEMBERED_MS, "\u{1}b-2"), 2);
+        assert_eq!(sessions_after(3, 2 * REMEMBERED_MS, "a key"), 2);
+        assert_eq!(sessions_after(4, 2 * REMEMBERED_MS, "a key"), 2);
+        assert_eq!(state.progress().borrow().revision, 4, "the write with a key was applied once");
+        assert_eq!(sessions_after(5, 2 * REMEMBERED_MS, "\u{1}c-1"), 1);
     }
 
     #[test]
@@ -327,7 +316,7 @@ mod tests {
                     }
                 }
             }
-            let sessions = Sessions::load(&state.generation(), Arc::default()).unwrap();
+            let sessions = Sessions::load(&state.generation()).unwrap();
             let low = sessions.by_id.values().map(|kept| kept.session.settled_below()).max().unwrap_or(1);
             prop_assert!(rows_on_disk(&state) as u64 <= session.begin().id().number / NUMBERS - low / NUMBERS + 1);
         }

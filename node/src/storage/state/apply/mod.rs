@@ -145,6 +145,7 @@ impl<'a> Applier<'a> {
         for (row, value) in self.progress.sessions.rows()? {
             self.set(row, value);
         }
+        self.state.session_count.store(self.progress.sessions.count(), Ordering::Relaxed);
         let mut batch = std::mem::take(&mut self.batch);
         let engine = self.generation.engine()?;
         let mut excess = None;

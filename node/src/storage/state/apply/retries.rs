@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::{Applier, encode};
 use crate::model::idempotency::REMEMBERED_MS;
-use crate::model::session::{Past, SessionOwner, SessionWrite, WriteId, from_idempotency};
+use crate::model::legacy::{LegacyMark, LegacyRetry};
+use crate::model::session::{Past, SessionOwner, SessionWrite, WriteId};
 use crate::model::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
@@ -30,11 +31,22 @@ impl Applier<'_> {
     pub(super) fn apply_once(&mut self, write: &Write) -> Result<Outcome, StateError> {
         match &write.envelope {
             Envelope::Bare => self.apply_if_allowed(write),
-            Envelope::Marked(idempotency) => match from_idempotency(idempotency) {
-                Some(id) => self.apply_in_session(write, id, SessionOwner::Unknown, None),
-                None => self.apply_with_key(write, idempotency),
-            },
+            Envelope::Legacy(mark) => self.apply_legacy(write, mark),
             Envelope::Authored(origin) => self.apply_authored(write, origin),
+        }
+    }
+
+    /// Applies a write exactly as the release did that logged it. There, sessions expire only when another one begins.
+    fn apply_legacy(&mut self, write: &Write, mark: &LegacyMark) -> Result<Outcome, StateError> {
+        match mark.decode() {
+            LegacyRetry::Key(idempotency) => self.apply_with_key(write, idempotency),
+            LegacyRetry::Session(id) => {
+                let begins_session = self.progress.sessions.owner(id.session).is_none();
+                if begins_session {
+                    self.progress.sessions.expire(self.progress.applied.stamp_ms);
+                }
+                self.apply_in_session(write, id, SessionOwner::Unknown, None)
+            }
         }
     }
 

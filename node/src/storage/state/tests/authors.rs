@@ -6,6 +6,7 @@ use muster_api::users::{Access, ROOT, Space};
 
 use super::*;
 use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::legacy::LegacyMark;
 use crate::model::session::{MAX_SESSIONS, WriteId};
 use crate::model::users::{Permission, Secrets, UserChange};
 use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryMark};
@@ -132,8 +133,10 @@ fn a_session_survives_the_upgrade_and_gets_an_owner() {
     let replica = Replica::new();
     let [ann, root] = ["ann", ROOT].map(|name| replica.login(name));
     let new = |author, number, digest| by(numbered(author, 1, number, digest), put("a/k", ""));
-    let old =
-        |number| Write { envelope: numbered(&ann, 1, number, 7).envelope(ClusterVersion(0)), ..plain(put("a/k", "")) };
+    let old = |number: u64| {
+        let mark = LegacyMark::new(&format!("\u{1}{:032x}-{number:x}", 1), number);
+        Write { envelope: Envelope::Legacy(mark), ..plain(put("a/k", "")) }
+    };
     let first = replica.apply([old(1)]);
     assert_eq!(replica.apply([new(&ann, 1, 7)]), first);
     let second = replica.apply([new(&ann, 2, 7)]);

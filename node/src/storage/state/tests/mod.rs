@@ -45,7 +45,7 @@ fn plain(operation: impl Into<Write>) -> Write {
 }
 
 fn keyed(operation: Operation, key: &str, digest: u64) -> Write {
-    Write { command: Command::Kv(operation), envelope: Envelope::Marked(Idempotency { key: key.into(), digest }) }
+    Write { command: Command::Kv(operation), envelope: Envelope::keyed(Idempotency { key: key.into(), digest }) }
 }
 
 pub(super) fn entry(index: u64, stamp_ms: u64, writes: Vec<Write>) -> Entry {

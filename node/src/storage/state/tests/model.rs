@@ -7,7 +7,9 @@ use muster_api::txn::Relation;
 
 use super::*;
 use crate::model::idempotency::REMEMBERED_MS;
-use crate::model::{Compare, Cursor, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::model::{
+    Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryMark, Step, StepResult, Txn,
+};
 
 pub(super) type Store = BTreeMap<Bytes, Versioned>;
 
@@ -120,7 +122,7 @@ impl Model {
 
     pub(super) fn apply(&mut self, write: &Write, position: Position, now: u64) -> Outcome {
         self.results.clear();
-        if let Envelope::Marked(idempotency) = &write.envelope
+        if let Envelope::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), .. }) = &write.envelope
             && let Some((digest, outcome, stamp)) = self.remembered.get(&idempotency.key)
             && now < stamp + REMEMBERED_MS
         {
@@ -132,7 +134,7 @@ impl Model {
             Command::Cluster(operation) => self.administer(operation, position).map(|()| Outcome::Configured),
         };
         let outcome = outcome.unwrap_or_else(Outcome::Rejected);
-        if let Envelope::Marked(idempotency) = &write.envelope {
+        if let Envelope::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), .. }) = &write.envelope {
             self.remembered.insert(idempotency.key.clone(), (idempotency.digest, outcome.clone(), now));
         }
         outcome

@@ -156,7 +156,7 @@ impl Run {
         };
         let key = self.one_in(8).then(|| format!("retry {}", self.dice.random_range(0..3)));
         let mark = key.map(|key| Idempotency { key, digest: self.dice.random_range(0..2) });
-        Write { envelope: mark.map_or(Envelope::Bare, Envelope::Marked), ..write }
+        Write { envelope: mark.map_or(Envelope::Bare, Envelope::keyed), ..write }
     }
 
     fn note(&mut self, situation: &'static str) {

@@ -1,0 +1,75 @@
+//! Decodes the retry marks that releases up to 3.4 write at cluster version 0.
+//!
+//! ```text
+//! key "retry"                    digest 7   an idempotency key
+//! key "\u{1}<32 hex digits>-1f"  digest 30  write 31 of a session; the writes below 30 are settled
+//! ```
+//!
+//! This release creates no such mark. It finds them in old logs, and replicates them unchanged.
+
+use serde::{Deserialize, Serialize};
+
+use super::Idempotency;
+use super::session::WriteId;
+
+/// Begins the key of a session write. Keys that callers choose are visible text.
+const SESSION_PREFIX: char = '\u{1}';
+
+/// A retry mark as it stands in an old log entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LegacyMark(Idempotency);
+
+/// The meaning of a [`LegacyMark`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum LegacyRetry<'a> {
+    /// An idempotency key.
+    Key(&'a Idempotency),
+    /// A number in a session. The mark names neither the owner of the session nor the digest of the request.
+    Session(WriteId),
+}
+
+impl LegacyMark {
+    #[cfg(test)]
+    pub(crate) fn new(key: &str, digest: u64) -> Self {
+        Self(Idempotency { key: key.to_owned(), digest })
+    }
+
+    /// Tells a session write from a write with a key.
+    pub fn decode(&self) -> LegacyRetry<'_> {
+        self.write_id().map_or(LegacyRetry::Key(&self.0), LegacyRetry::Session)
+    }
+
+    fn write_id(&self) -> Option<WriteId> {
+        let (session, number) = self.0.key.strip_prefix(SESSION_PREFIX)?.split_once('-')?;
+        let session = u128::from_str_radix(session, 16).ok()?;
+        let number = u64::from_str_radix(number, 16).ok()?;
+        let settled_below = self.0.digest;
+        (1..=number).contains(&settled_below).then_some(WriteId { session, number, settled_below })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_session_writes_are_decoded_as_such() {
+        let id = WriteId { session: u128::MAX - 1, number: 0x1f, settled_below: 0x1e };
+        let mark = LegacyMark::new("\u{1}fffffffffffffffffffffffffffffffe-1f", 0x1e);
+        assert_eq!(mark.decode(), LegacyRetry::Session(id));
+        for (key, digest) in [
+            ("0000-1", 1),
+            ("\u{1}0000", 1),
+            ("\u{1}0000-", 1),
+            ("\u{1}zz-1", 1),
+            ("\u{1}0000-zz", 1),
+            // Release 2.2 does not say what is settled.
+            ("\u{1}00000000000000000000000000000001-1", 0),
+            // Settled beyond the write itself.
+            ("\u{1}00000000000000000000000000000001-1", 2),
+        ] {
+            let mark = LegacyMark::new(key, digest);
+            assert_eq!(mark.decode(), LegacyRetry::Key(&mark.0));
+        }
+    }
+}
