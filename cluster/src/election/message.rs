@@ -12,8 +12,6 @@
 //! | 54 | 1 | answer only: stance: 0 contends, 1 stands aside, 2 follows |
 //! | 55 | 24 | answer that follows only: leader's id (16), leader's term (8) |
 //!
-//! Up to version 2.4.0 there was a kind 4, which no node ever sent.
-//!
 //! The messages are neither encrypted nor signed. The transport identifies the sender, and the core ignores a message
 //! whose rank carries another id.
 

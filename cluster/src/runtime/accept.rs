@@ -362,8 +362,8 @@ impl Acceptor {
                         self.keys.dialler.keys.register(entry)
                     }
                 };
-                let channel = channel.or_else(|| Channel::with_checksums(version, &self.counters));
-                Some(PeerStream::new(tcp, channel, revocation, &self.counters, (preface.sender, from, version)))
+                let channel = channel.unwrap_or_else(|| Channel::with_checksums(&self.counters));
+                Some(PeerStream::new(tcp, channel, revocation, &self.counters, preface.sender, from, version))
             }
             (Ok(Ok(_)), Err(_)) => None,
             (Ok(Err(error)), _) if error.kind() == io::ErrorKind::InvalidData => {

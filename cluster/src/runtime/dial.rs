@@ -214,8 +214,8 @@ impl Dialler {
             }
             (Ok(version), _) => {
                 let revocation = self.keys.register(key.map_or(EntryName::Plain, |key| EntryName::Key(key.name())));
-                let channel = channel.or_else(|| Channel::with_checksums(version, &self.counters));
-                Ok(PeerStream::new(tcp, channel, revocation, &self.counters, (by, address, version)))
+                let channel = channel.unwrap_or_else(|| Channel::with_checksums(&self.counters));
+                Ok(PeerStream::new(tcp, channel, revocation, &self.counters, by, address, version))
             }
         }
     }

@@ -14,7 +14,7 @@
 //! Each direction has its own key and counts its records. A record that is repeated, missing, truncated, reordered or
 //! sent back therefore does not decrypt.
 //!
-//! In a cluster without keys, streams of protocol version 3 have the same records with checksums, see `guard`.
+//! In a cluster without keys, streams have the same records with checksums, see `guard`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use super::counters::Counters;
 use super::guard::Guard;
 use crate::keyring::{Key, KeyName};
-use crate::swim::wire::{Answer, ClusterHash, Preface, SUMS_SINCE};
+use crate::swim::wire::{Answer, ClusterHash, Preface};
 
 /// The first bytes of an encrypted stream. Others begin with `MSTR`.
 pub(super) const MAGIC: [u8; 4] = *b"MSTS";
@@ -171,9 +171,9 @@ impl Channel {
         Ok(Self::new(Guard::Seal(Arc::new(noise.into_stateless_transport_mode().map_err(bad_seal)?))))
     }
 
-    /// A channel with checksums, if the protocol version has them.
-    pub(super) fn with_checksums(version: u8, counters: &Arc<Counters>) -> Option<Self> {
-        (version >= SUMS_SINCE).then(|| Self::new(Guard::Checksum(Arc::clone(counters))))
+    /// A channel with checksums, for a cluster without keys.
+    pub(super) fn with_checksums(counters: &Arc<Counters>) -> Self {
+        Self::new(Guard::Checksum(Arc::clone(counters)))
     }
 
     fn new(guard: Guard) -> Self {

@@ -113,8 +113,8 @@ impl Revocation {
 #[derive(Debug)]
 pub struct PeerStream {
     tcp: TcpStream,
-    opener: Option<Box<Opener>>,
-    sealer: Option<Box<Sealer>>,
+    opener: Box<Opener>,
+    sealer: Box<Sealer>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
     peer: Uuid,
@@ -125,12 +125,15 @@ pub struct PeerStream {
 impl PeerStream {
     pub(super) fn new(
         tcp: TcpStream,
-        channel: Option<Channel>,
+        channel: Channel,
         revocation: Arc<Revocation>,
         counters: &Arc<Counters>,
-        (peer, address, version): (Uuid, SocketAddr, u8),
+        peer: Uuid,
+        address: SocketAddr,
+        version: u8,
     ) -> Self {
-        let (sealer, opener) = channel.map(|channel| (channel.sealer.into(), channel.opener.into())).unzip();
+        let sealer = Box::new(channel.sealer);
+        let opener = Box::new(channel.opener);
         Self { tcp, opener, sealer, revocation, counters: Arc::clone(counters), peer, address, version }
     }
 
@@ -151,7 +154,7 @@ impl PeerStream {
 
     /// Whether the stream is encrypted. Then both members have the same key.
     pub fn is_sealed(&self) -> bool {
-        self.sealer.as_ref().is_some_and(|sealer| sealer.encrypts())
+        self.sealer.encrypts()
     }
 
     /// Splits the stream into its two directions. Dropping the writer ends its direction.
@@ -167,7 +170,7 @@ impl PeerStream {
 #[derive(Debug)]
 pub struct PeerReader {
     tcp: OwnedReadHalf,
-    opener: Option<Box<Opener>>,
+    opener: Box<Opener>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
 }
@@ -176,7 +179,7 @@ pub struct PeerReader {
 #[derive(Debug)]
 pub struct PeerWriter {
     tcp: OwnedWriteHalf,
-    sealer: Option<Box<Sealer>>,
+    sealer: Box<Sealer>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
 }
@@ -184,7 +187,7 @@ pub struct PeerWriter {
 impl Drop for PeerWriter {
     /// An encrypted direction ends with a record.
     fn drop(&mut self) {
-        if let Some(end) = self.sealer.as_mut().and_then(|sealer| sealer.final_record()) {
+        if let Some(end) = self.sealer.final_record() {
             // If the socket is full, the peer does not read.
             let _ = self.tcp.try_write(end);
         }
@@ -202,10 +205,7 @@ macro_rules! reads {
                 let Self { tcp, opener, revocation, counters, .. } = &mut *self;
                 revocation.check()?;
                 let before = buffer.filled().len();
-                let read = match opener {
-                    None => Pin::new(tcp).poll_read(context, buffer),
-                    Some(opener) => opener.poll_read(tcp, context, buffer),
-                };
+                let read = opener.poll_read(tcp, context, buffer);
                 if read.is_pending() {
                     revocation.register_reader(context)?;
                 }
@@ -226,10 +226,7 @@ macro_rules! writes {
             ) -> Poll<io::Result<usize>> {
                 let Self { tcp, sealer, revocation, counters, .. } = &mut *self;
                 revocation.check()?;
-                counters.wrote(match sealer {
-                    None => Pin::new(tcp).poll_write(context, bytes),
-                    Some(sealer) => sealer.poll_write(tcp, context, &[IoSlice::new(bytes)]),
-                })
+                counters.wrote(sealer.poll_write(tcp, context, &[IoSlice::new(bytes)]))
             }
 
             fn poll_write_vectored(
@@ -239,10 +236,7 @@ macro_rules! writes {
             ) -> Poll<io::Result<usize>> {
                 let Self { tcp, sealer, revocation, counters, .. } = &mut *self;
                 revocation.check()?;
-                counters.wrote(match sealer {
-                    None => Pin::new(tcp).poll_write_vectored(context, slices),
-                    Some(sealer) => sealer.poll_write(tcp, context, slices),
-                })
+                counters.wrote(sealer.poll_write(tcp, context, slices))
             }
 
             fn is_write_vectored(&self) -> bool {
@@ -251,18 +245,12 @@ macro_rules! writes {
 
             fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
                 let Self { tcp, sealer, .. } = &mut *self;
-                match sealer {
-                    None => Pin::new(tcp).poll_flush(context),
-                    Some(sealer) => sealer.poll_flush(tcp, context),
-                }
+                sealer.poll_flush(tcp, context)
             }
 
             fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
                 let Self { tcp, sealer, .. } = &mut *self;
-                match sealer {
-                    None => Pin::new(tcp).poll_shutdown(context),
-                    Some(sealer) => sealer.poll_shutdown(tcp, context),
-                }
+                sealer.poll_shutdown(tcp, context)
             }
         }
     };

@@ -24,7 +24,7 @@ use super::digest::{BUCKETS, MIN_BUCKETS, bucket_of, buckets_for};
 use super::dissemination::retransmit_limit;
 use super::exchange::PAGE;
 use super::io::{Output, StreamId};
-use super::wire::{DIGEST_SINCE, Message, VERSIONS, head};
+use super::wire::{Message, head};
 use crate::time::{Mono, Now};
 
 /// The largest number of hashes in a frame and of ids in a message. They are found and compared in some tenths of a
@@ -71,9 +71,9 @@ impl Comparison {
 }
 
 impl Swim {
-    /// The digest to send with a ping or ack to a member that speaks `version`.
-    pub(super) fn digest_for(&self, version: u8) -> Option<Message> {
-        (version >= DIGEST_SINCE && self.own.announced).then(|| Message::Digest { sum: self.table.digest().total() })
+    /// The digest to send with a ping or ack.
+    pub(super) fn own_digest(&self) -> Option<Message> {
+        self.own.announced.then(|| Message::Digest { sum: self.table.digest().total() })
     }
 
     /// How long an update may take to reach all members: twice the expected number of gossip rounds, and two periods
@@ -103,19 +103,12 @@ impl Swim {
         self.comparison.last_equal.is_some_and(|at| now.saturating_since(at) <= self.parameters.exchange_interval)
     }
 
-    /// Whether the protocol version of a member has digests.
-    pub(super) fn knows_digests(&self, id: Uuid) -> bool {
-        let incarnation = self.table.get(&id).and_then(|row| row.incarnation.as_ref());
-        let version = incarnation.and_then(|member| VERSIONS.common(member.versions));
-        version.is_some_and(|version| version >= DIGEST_SINCE)
-    }
-
     pub(super) fn exchange_differences(&mut self, now: Now, id: Uuid, address: SocketAddr) {
         let pause = self.spreading_time();
         let pause = self.jittered(pause);
         self.comparison.note_exchange(now.mono + pause);
         let sums = self.table.digest().buckets(buckets_for(self.table.len()));
-        let frame = self.frame(DIGEST_SINCE, [Message::Buckets { sums }], &[]);
+        let frame = self.frame([Message::Buckets { sums }], &[]);
         self.exchange_frame(now, address, Some(id), frame);
     }
 
@@ -134,7 +127,7 @@ impl Swim {
         let mut rows: Vec<Option<Vec<(Uuid, u64)>>> = vec![None; count];
         different.take(max).for_each(|(bucket, _)| rows[bucket] = Some(Vec::new()));
         if rows.iter().all(Option::is_none) {
-            let frame = self.frame(DIGEST_SINCE, [Message::Sync { answer_wanted: false }], &[]);
+            let frame = self.frame([Message::Sync { answer_wanted: false }], &[]);
             return self.send_frame(stream, frame, true);
         }
         for (id, row) in self.table.iter() {
@@ -151,7 +144,7 @@ impl Swim {
             room = room.checked_sub(rows.len())?;
             Some(Message::Hashes { buckets: count as u16, bucket, rows })
         });
-        let frame = self.frame(DIGEST_SINCE, messages, &[]);
+        let frame = self.frame(messages, &[]);
         self.send_frame(stream, frame, false);
     }
 
@@ -196,7 +189,7 @@ impl Swim {
 
     /// A frame with `first` and the statements about these members, as far as they fit.
     pub(super) fn statements_frame(&self, now: Now, first: Message, ids: &[Uuid]) -> Bytes {
-        let mut out = head(DIGEST_SINCE, self.cluster, self.identity.id);
+        let mut out = head(self.cluster, self.identity.id);
         first.encode_into(&mut out);
         for id in ids {
             if out.len() > PAGE {

@@ -1,12 +1,9 @@
 //! Exchange of the full state over a stream, in pages. A new member uses it to join.
 //!
 //! ```text
-//!   dialler ---Page{after nil}, Sync{answer wanted}, statements--> acceptor    version 1 skips Page and answers Sync
-//!           <--Page{after x}, statements up to x------------------
-//!           ---Page{after x}, more statements--------------------->            until both have sent everything
-//!
-//!   dialler ---Sync{answer wanted}, all statements---------------> acceptor    if either speaks version 1
-//!           <--Sync, all statements-------------------------------
+//!   dialler ---Page{after nil}, statements--------> acceptor
+//!           <--Page{after x}, statements up to x---
+//!           ---Page{after x}, more statements----->            until both have sent everything
 //! ```
 //!
 //! A member answers a frame before it merges it. So a member whose disk was rolled back receives the stamp under
@@ -28,7 +25,7 @@ use super::io::{Output, StreamId};
 use super::member::reachable;
 use super::merge::{Frame, Then};
 use super::timer::Timer;
-use super::wire::{Envelope, MAX_FRAME, Message, Statement, VERSIONS, head};
+use super::wire::{Envelope, MAX_FRAME, Message, Statement, head};
 use crate::time::{Mono, Now};
 
 /// The largest number of running exchanges that this member started. Further ones are not started, and counted.
@@ -95,7 +92,7 @@ impl Swim {
         let partner = self.roster.one(&mut self.rng).and_then(|slot| self.table.id_at(slot));
         if let Some((id, address)) = partner.and_then(|id| Some((id, self.address_of(id)?))) {
             // Without a recent equal digest, datagrams may be blocked.
-            if !self.knows_digests(id) || !self.had_equal_digest(now.mono) {
+            if !self.had_equal_digest(now.mono) {
                 self.exchange(now, id, address);
             }
         }
@@ -114,7 +111,7 @@ impl Swim {
     pub(super) fn exchange(&mut self, now: Now, id: Uuid, address: SocketAddr) {
         // A member that has just started needs the full state, including the statements about its own earlier
         // incarnations.
-        if self.own.synced && self.knows_digests(id) {
+        if self.own.synced && self.table.get(&id).is_some_and(|row| row.incarnation.is_some()) {
             self.exchange_differences(now, id, address);
         } else {
             self.exchange_full_state(now, address, Some(id));
@@ -125,14 +122,9 @@ impl Swim {
         if !self.can_exchange(to, target) {
             return;
         }
-        let (frame, sent) = if target.is_some_and(|id| self.table.contains_key(&id) && !self.knows_digests(id)) {
-            (self.full_state(now, true), None)
-        } else {
-            let (page, sent) = self.page_after(now, Uuid::nil());
-            let request = Message::Page { after: Uuid::nil(), complete: sent.complete };
-            (self.frame(VERSIONS.min, [request, Message::Sync { answer_wanted: true }], &page), Some(sent))
-        };
-        self.start_exchange(now, to, target, frame, sent);
+        let (page, sent) = self.page_after(now, Uuid::nil());
+        let frame = self.frame([Message::Page { after: Uuid::nil(), complete: sent.complete }], &page);
+        self.start_exchange(now, to, target, frame, Some(sent));
     }
 
     /// Starts an exchange with this frame, if possible.
@@ -183,11 +175,11 @@ impl Swim {
         }
     }
 
-    /// The full state in one frame, for members of version 1. If the frame cannot hold all of it, it begins with a
-    /// random member, so that every member is sent at some time.
-    fn full_state(&mut self, now: Now, answer_wanted: bool) -> Bytes {
-        let mut out = head(VERSIONS.min, self.cluster, self.identity.id);
-        Message::Sync { answer_wanted }.encode_into(&mut out);
+    /// The full state in one frame. Release 3.4 asks for it if it knows only the removal of this member. If the frame
+    /// cannot hold all of it, it begins with a random member, so that every member is sent at some time.
+    fn full_state(&mut self, now: Now) -> Bytes {
+        let mut out = head(self.cluster, self.identity.id);
+        Message::Sync { answer_wanted: false }.encode_into(&mut out);
         let len = self.table.len();
         let start = if len > MAX_FRAME / MAX_ROW { self.rng.random_range(0..len) } else { 0 };
         for (id, row) in self.table.iter().skip(start).chain(self.table.iter().take(start)) {
@@ -222,8 +214,8 @@ impl Swim {
     }
 
     /// A frame with these messages and a page of encoded statements.
-    pub(super) fn frame(&self, version: u8, messages: impl IntoIterator<Item = Message>, page: &[u8]) -> Bytes {
-        let mut out = head(version, self.cluster, self.identity.id);
+    pub(super) fn frame(&self, messages: impl IntoIterator<Item = Message>, page: &[u8]) -> Bytes {
+        let mut out = head(self.cluster, self.identity.id);
         messages.into_iter().for_each(|message| message.encode_into(&mut out));
         out.extend_from_slice(page);
         out.into()
@@ -232,7 +224,7 @@ impl Swim {
     /// Answers a request for a page, as the acceptor.
     fn answer_page(&mut self, now: Now, stream: StreamId, after: Uuid, complete: bool) -> Then {
         let (page, sent) = self.page_after(now, after);
-        let frame = self.frame(VERSIONS.min, [Message::Page { after: sent.last, complete: sent.complete }], &page);
+        let frame = self.frame([Message::Page { after: sent.last, complete: sent.complete }], &page);
         self.send_frame(stream, frame, complete && sent.complete);
         if complete { Then::Finish { full: true } } else { Then::Wait }
     }
@@ -258,7 +250,7 @@ impl Swim {
         if let Some(exchange) = self.exchanges.running.get_mut(&number) {
             exchange.sent = Some(sent);
         }
-        let frame = self.frame(VERSIONS.min, [Message::Page { after, complete: sent.complete }], &page);
+        let frame = self.frame([Message::Page { after, complete: sent.complete }], &page);
         self.send_frame(StreamId::Dialled(number), frame, false);
     }
 
@@ -318,7 +310,7 @@ impl Swim {
         }
         match (stream, first) {
             (StreamId::Accepted(_), Message::Sync { answer_wanted: true }) => {
-                let frame = self.full_state(now, false);
+                let frame = self.full_state(now);
                 self.send_frame(stream, frame, true);
                 Some(Then::Finish { full: true })
             }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::lww::{Incarnation, Reason, Removal};
 use super::seal::Seals;
 use super::wire::fuzz::with_head;
-use super::wire::{MAX_FRAME, Message, PACKET_BUDGET, PACKET_HEAD, Statement, VERSIONS};
+use super::wire::{MAX_FRAME, Message, PACKET_BUDGET, PACKET_HEAD, Statement, VERSIONS, sum};
 use super::{Config, Event, Identity, Input, MemberState, Output, Parameters, Stamp, StreamId, Swim};
 use crate::keyring::{KEY_LEN, Key, Keyring};
 use crate::time::{Mono, Now, Wall};
@@ -129,6 +129,12 @@ impl<'a> Script<'a> {
     }
 }
 
+fn with_sum(packet: &[u8]) -> Bytes {
+    let mut packet = packet.to_vec();
+    sum::put(&mut packet);
+    packet.into()
+}
+
 /// Encrypts and decrypts a packet. A changed, repeated or forged packet must be rejected.
 pub(crate) fn sealed(data: &[u8]) {
     // Deriving a key takes longer than the rest of this function.
@@ -215,9 +221,9 @@ impl World {
             4 => Input::Datagram { from: script.address(), bytes: Bytes::copy_from_slice(script.bytes()) },
             5 => {
                 let sender = script.id();
-                Input::Datagram { from: script.address(), bytes: with_head(sender, script.bytes()) }
+                Input::Datagram { from: script.address(), bytes: with_sum(&with_head(sender, script.bytes())) }
             }
-            6..=8 => Input::Datagram { from: script.address(), bytes: script.messages(&self.numbers) },
+            6..=8 => Input::Datagram { from: script.address(), bytes: with_sum(&script.messages(&self.numbers)) },
             9 => {
                 let sender = script.id();
                 Input::Frame { stream: script.stream(), bytes: with_head(sender, script.bytes()) }

@@ -12,7 +12,7 @@ use super::member::MemberState;
 use super::membership::Source;
 use super::seal::OpenError;
 use super::wire::{
-    ENVELOPE_HEAD, Envelope, Message, PACKET_BUDGET, PACKET_ROOM, Statement, VERSIONS, WireError, check_head, head_in,
+    ENVELOPE_HEAD, Envelope, Message, PACKET_BUDGET, PACKET_ROOM, Statement, WireError, check_head, head_in,
 };
 use super::{Stamp, Swim};
 use crate::time::{Mono, Now};
@@ -23,12 +23,9 @@ impl Swim {
     pub(super) fn send(&mut self, now: Now, to: Option<Uuid>, address: SocketAddr, first: Option<&Message>) {
         let row = to.and_then(|id| self.table.get(&id).map(|row| (id, row)));
         let incarnation = row.and_then(|(_, row)| row.incarnation.as_ref());
-        let versions = incarnation.map(|member| member.versions);
         let boot = incarnation.map(|member| member.boot);
-        // An unknown receiver may speak only the oldest version.
-        let version = versions.and_then(|theirs| VERSIONS.common(theirs)).unwrap_or(VERSIONS.min);
         let statement = row.and_then(|(id, row)| self.statement_for(now.mono, id, row, address));
-        let mut out = head_in(self.buffers.take(), version, self.cluster, self.identity.id);
+        let mut out = head_in(self.buffers.take(), self.cluster, self.identity.id);
         if let Some(first) = first {
             first.encode_into(&mut out);
         }
@@ -36,7 +33,7 @@ impl Swim {
             Message::Statement(statement).encode_into(&mut out);
         }
         if let Some(Message::Ping { .. } | Message::Ack { .. }) = first
-            && let Some(digest) = self.digest_for(version)
+            && let Some(digest) = self.own_digest()
         {
             digest.encode_into(&mut out);
         }

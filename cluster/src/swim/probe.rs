@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::member::MemberState;
 use super::timer::Timer;
-use super::wire::{Message, NACK_SINCE, Statement};
+use super::wire::{Message, Statement};
 use super::{Stamp, Swim, round_trips};
 use crate::time::{Mono, Now};
 
@@ -40,7 +40,6 @@ pub(super) enum Path {
 #[derive(Debug)]
 struct Relay {
     id: Uuid,
-    knows_nacks: bool,
     /// It sent an ack or a nack.
     answered: bool,
 }
@@ -68,11 +67,10 @@ impl Probe {
         true
     }
 
-    /// How many relays sent neither an ack nor a nack, although they know nacks. None if no relay knows them.
+    /// How many relays sent neither an ack nor a nack. None if there is no relay.
     fn missed_nacks(&self) -> Option<u32> {
-        let mut relays = self.relays.iter().filter(|relay| relay.knows_nacks).peekable();
-        relays.peek()?;
-        Some(relays.map(|relay| u32::from(!relay.answered)).sum())
+        let missed = self.relays.iter().map(|relay| u32::from(!relay.answered)).sum();
+        (!self.relays.is_empty()).then_some(missed)
     }
 }
 
@@ -183,7 +181,7 @@ impl Swim {
         let mut relays = Vec::new();
         for id in self.random_members(self.parameters.indirect_probes, Some(target)) {
             let Some(incarnation) = self.table.get(&id).and_then(|row| row.incarnation.as_ref()) else { continue };
-            relays.push(Relay { id, knows_nacks: incarnation.versions.max >= NACK_SINCE, answered: false });
+            relays.push(Relay { id, answered: false });
             let to = incarnation.address;
             self.send(now, Some(id), to, Some(&Message::PingReq { seq, target, address }));
         }

@@ -14,12 +14,12 @@ use uuid::Uuid;
 use super::Swim;
 use super::io::{Output, StreamId};
 use super::probe::Path;
-use super::wire::{Envelope, Message, VERSIONS};
+use super::wire::{Envelope, Message};
 
 impl Swim {
     /// Sends a ping over a new stream. Returns the number of the stream.
     pub(super) fn probe_by_stream(&mut self, seq: u32, target: Uuid, to: SocketAddr) -> u64 {
-        let frame = self.frame(VERSIONS.min, [Message::Ping { seq, target }], &[]);
+        let frame = self.frame([Message::Ping { seq, target }], &[]);
         let number = self.exchanges.next_number();
         self.outputs.push_back(Output::ProbeStream { stream: StreamId::Dialled(number), to, target, frame });
         number
@@ -43,7 +43,7 @@ impl Swim {
             self.stats.not_for_us += 1;
         }
         if target == self.identity.id && self.own.incarnation.is_some() && !self.leaving.is_over() {
-            let frame = self.frame(VERSIONS.min, [Message::Ack { seq, subject: target }], &[]);
+            let frame = self.frame([Message::Ack { seq, subject: target }], &[]);
             self.outputs.push_back(Output::SendFrame { stream, frame, last: true });
         } else {
             self.outputs.push_back(Output::CloseStream { stream });

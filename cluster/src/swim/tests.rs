@@ -76,11 +76,19 @@ pub(super) fn persist(swim: &mut Swim, at: Now) -> Vec<Output> {
 }
 
 pub(super) fn packet(sender: u128, messages: &[Message]) -> Bytes {
-    let mut out = wire::head(1, wire::ClusterHash::of("test"), id(sender));
+    let mut out = wire::head(wire::ClusterHash::of("test"), id(sender));
     for message in messages {
         out.extend_from_slice(&message.encode());
     }
     out.into()
+}
+
+fn datagram(sender: u8, packet: &[u8]) -> Input {
+    let mut bytes = packet.to_vec();
+    if bytes.len() >= wire::ENVELOPE_HEAD {
+        wire::sum::put(&mut bytes);
+    }
+    Input::Datagram { from: address(sender), bytes: bytes.into() }
 }
 
 pub(super) fn alive(number: u8, stamp: Stamp) -> Message {
@@ -98,7 +106,7 @@ pub(super) fn alive(number: u8, stamp: Stamp) -> Message {
 
 pub(super) fn tell(swim: &mut Swim, at: Now, sender: u8, messages: &[Message]) {
     let bytes = packet(sender.into(), messages);
-    swim.handle(at, Input::Datagram { from: address(sender), bytes }).expect("never refused");
+    swim.handle(at, datagram(sender, &bytes)).expect("never refused");
     swim.check_invariants().expect("sound");
 }
 
@@ -309,7 +317,7 @@ proptest! {
             at += later;
             let bytes = packet(sender.into(), &messages);
             let input = match channel {
-                0 => Input::Datagram { from: address(sender), bytes },
+                0 => datagram(sender, &bytes),
                 1 => Input::Frame { stream: StreamId::Dialled(number as u64), bytes },
                 _ => {
                     let mut frame = packet(sender.into(), &[Message::Sync { answer_wanted: true }]).to_vec();
@@ -335,7 +343,7 @@ proptest! {
         packet.extend(bytes);
         let packet = Bytes::from(packet);
         for input in [
-            Input::Datagram { from: address(2), bytes: packet.clone() },
+            datagram(2, &packet),
             Input::Frame { stream: StreamId::Accepted(1), bytes: packet.clone() },
         ] {
             prop_assert_eq!(swim.handle(now(2), input), Ok(()));

@@ -12,12 +12,14 @@ use std::time::Duration;
 use muster_api::cluster::MemberState;
 use muster_cluster::keyring::{Change, EntryName};
 use muster_cluster::runtime::{KeyFile, KeyRequest, ask};
+use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::history::Fate;
 use muster_e2e::load::Load;
 use muster_e2e::{Cluster, Plan, Tap, eventually};
 use serde_json::Value;
+use uuid::Uuid;
 
 /// The beginning of the warning about foreign keys.
 const OTHER_KEYS: &str = "dropped datagrams and connections without a valid key";
@@ -93,10 +95,7 @@ fn probe(cluster: &Cluster, bytes: &[u8]) -> Vec<u8> {
 
 /// The preface with which a member without encryption opens a connection.
 fn open_preface() -> Vec<u8> {
-    let hash = b"muster"
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3));
-    [b"MSTR\x01\x02\x11\x00".as_slice(), &hash.to_le_bytes(), &[7; 16], &[0; 16]].concat()
+    Preface::new(StreamKind::Application(17), ClusterHash::of("muster"), Uuid::from_u128(7), None).encode().to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -237,7 +237,7 @@ async fn an_abandoned_write_is_repeated_or_ends_the_stream() {
 
 fn with_checksums() -> (Channel, Arc<Counters>) {
     let counters = Arc::new(Counters::default());
-    (Channel::with_checksums(SUMS_SINCE, &counters).unwrap(), counters)
+    (Channel::with_checksums(&counters), counters)
 }
 
 #[tokio::test]
@@ -251,7 +251,6 @@ async fn a_stream_without_keys_detects_a_truncated_record() {
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "within a record");
     }
     assert_eq!(counters.read(Default::default()).streams_damaged, 0);
-    assert!(Channel::with_checksums(SUMS_SINCE - 1, &counters).is_none(), "this version has no checksums");
 }
 
 #[tokio::test]

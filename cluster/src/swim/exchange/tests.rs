@@ -1,4 +1,4 @@
-//! Exchanges of the full state, also with members of version 1.
+//! Exchanges of the full state.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,8 +6,6 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::*;
-use crate::swim::lww::Incarnation;
-use crate::swim::wire::{ENVELOPE_HEAD, VersionRange};
 use crate::swim::{Config, Event, Identity, Input, KnownMembers, Parameters, Stamp};
 use crate::time::Wall;
 
@@ -145,49 +143,17 @@ fn both_sides_send_their_full_state() {
 }
 
 #[test]
-fn version_1_answers_with_one_frame() {
-    let mut a = newcomer(20_000, 1);
-    let mut b = member(1, 1, 3_000);
-    let first = std::iter::from_fn(|| a.poll()).find_map(|output| match output {
-        Output::OpenStream { stream, frame, .. } => Some((stream, frame)),
-        _ => None,
-    });
-    let (stream, frame) = first.expect("it contacts its seed");
-    // Version 1 skips messages of unknown types.
-    let page = Message::Page { after: Uuid::nil(), complete: true }.encode();
-    let (head, rest) = frame.split_at(ENVELOPE_HEAD);
-    let bytes = [head, rest.strip_prefix(&page[..]).expect("the first message")].concat();
-    b.handle(now(2), Input::Frame { stream: StreamId::Accepted(1), bytes: bytes.into() }).expect("never refused");
-    let answer = std::iter::from_fn(|| b.poll()).find_map(|output| match output {
-        Output::SendFrame { frame, last: true, .. } => Some(frame),
-        _ => None,
-    });
-    a.handle(now(3), Input::Frame { stream, bytes: answer.expect("one frame") }).expect("never refused");
-    (4..40).for_each(|ms| a.handle(now(ms), Input::Tick).expect("never refused"));
-    assert_eq!(a.live(), 3_001);
-    assert!(a.is_synced());
-}
-
-#[test]
-fn version_1_is_sent_one_frame() {
-    let mut a = member(1, 1, 3_000);
-    let id = identity(2).id;
-    a.table.change(id, |row| {
-        let incarnation = row.incarnation.as_deref().cloned().expect("it is known");
-        let versions = VersionRange { min: 1, max: 1 };
-        row.incarnation = Some(std::sync::Arc::new(Incarnation { versions, ..incarnation }));
-        true
-    });
-    a.exchange(now(1), id, identity(2).address);
-    let frames = std::iter::from_fn(|| a.poll()).filter_map(|output| match output {
-        Output::OpenStream { frame, .. } => Some(frame),
-        _ => None,
-    });
-    let frames: Vec<Bytes> = frames.collect();
-    let [frame] = &frames[..] else { panic!("{} streams", frames.len()) };
-    let envelope = Envelope::open(frame, a.cluster, Stamp::from_bits(u64::MAX), Vec::new()).expect("sound");
+fn a_request_of_release_3_4_gets_one_frame() {
+    let mut acceptor = member(1, 1, 3_000);
+    let mut request = member(2, 2, 2).frame([Message::Sync { answer_wanted: true }], &[]).to_vec();
+    // The version in the header.
+    request[2] = 1;
+    let input = Input::Frame { stream: StreamId::Accepted(1), bytes: request.into() };
+    let frames = step(&mut acceptor, now(1), input, &mut Seen::default());
+    let [(_, frame)] = &frames[..] else { panic!("{} frames", frames.len()) };
+    let envelope = Envelope::open(frame, acceptor.cluster, Stamp::from_bits(u64::MAX), Vec::new()).expect("sound");
     assert_eq!(envelope.messages.len(), 3_001);
-    assert_eq!(envelope.messages[0], Message::Sync { answer_wanted: true });
+    assert_eq!(envelope.messages[0], Message::Sync { answer_wanted: false });
 }
 
 #[test]

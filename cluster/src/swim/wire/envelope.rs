@@ -75,7 +75,8 @@ pub(in crate::swim) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<
         return Err(WireError::Malformed("magic"));
     }
     let version = reader.u8()?;
-    if !(VERSIONS.min..=VERSIONS.max).contains(&version) {
+    // Release 3.4 speaks version 3, but writes 1 or 2 into frames and into packets for unknown members.
+    if !(1..=VERSIONS.max).contains(&version) {
         return Err(WireError::Version(version));
     }
     let flags = reader.u8()?;
@@ -98,15 +99,15 @@ pub(in crate::swim) fn carries_payload(packet: &[u8]) -> bool {
 }
 
 /// The beginning of a packet or frame.
-pub(in crate::swim) fn head(version: u8, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
-    head_in(Vec::with_capacity(256), version, cluster, sender)
+pub(in crate::swim) fn head(cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+    head_in(Vec::with_capacity(256), cluster, sender)
 }
 
 /// The beginning of a packet or frame, in an empty buffer.
-pub(in crate::swim) fn head_in(buffer: Vec<u8>, version: u8, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+pub(in crate::swim) fn head_in(buffer: Vec<u8>, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
     let mut out = Writer(buffer);
     out.bytes(&MAGIC);
-    out.u8(version);
+    out.u8(VERSIONS.min);
     out.u8(0);
     out.u64(cluster.to_bits());
     out.id(sender);

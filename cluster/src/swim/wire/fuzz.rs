@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::codec::Reader;
 use super::envelope::{Envelope, head};
 use super::message::Message;
-use super::{Answer, ClusterHash, FRAME_HEAD, Preface, VERSIONS, frame_len};
+use super::{Answer, ClusterHash, FRAME_HEAD, Preface, frame_len};
 use crate::swim::hlc::Stamp;
 
 /// The cluster of fuzzed packets.
@@ -16,7 +16,7 @@ pub(crate) fn cluster() -> ClusterHash {
 
 /// `data` behind a valid header.
 pub(crate) fn with_head(sender: Uuid, data: &[u8]) -> Bytes {
-    let mut bytes = head(VERSIONS.max, cluster(), sender);
+    let mut bytes = head(cluster(), sender);
     bytes.extend_from_slice(data);
     bytes.into()
 }

@@ -30,12 +30,6 @@ pub(in crate::swim) const MIN_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
 /// The length of a digest.
 pub(in crate::swim) const DIGEST_LEN: usize = MESSAGE_HEAD + 8;
 
-/// The first protocol version with [`Message::Digest`] and the exchange of differences.
-pub(in crate::swim) const DIGEST_SINCE: u8 = 2;
-
-/// The first protocol version with [`Message::Nack`].
-pub(in crate::swim) const NACK_SINCE: u8 = 2;
-
 /// The length of the longest user broadcast.
 pub(in crate::swim) const BROADCAST_LEN: usize = MESSAGE_HEAD + 16 + 8 + 8 + MAX_BROADCAST;
 
@@ -352,7 +346,6 @@ fn read_alive(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     Ok(Statement::Alive { id, incarnation: Arc::new(Incarnation { stamp, boot, address, versions, metadata }) })
 }
 
-/// Version 1 sends the first accuser only.
 fn read_suspect(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     let id = body.id()?;
     let stamp = body.stamp()?;

@@ -16,17 +16,11 @@ pub(super) use envelope::{
     ENVELOPE_HEAD, Envelope, FLAG_BOUND, FLAG_SEALED, PACKET_HEAD, PACKET_ROOM, carries_payload, check_head, head,
     head_in,
 };
-pub(super) use message::{
-    ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, DIGEST_SINCE, MIN_STATEMENT, Message, NACK_SINCE, PROBE_LEN, Statement,
-};
+pub(super) use message::{ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, MIN_STATEMENT, Message, PROBE_LEN, Statement};
 pub use preface::{Answer, Preface, PrefaceError, Refusal, StreamKind};
 
-/// The protocol versions that this build speaks. Version 2 added message types. Version 3 added checksums to streams
-/// that are not encrypted.
-pub const VERSIONS: VersionRange = VersionRange { min: 1, max: 3 };
-
-/// The first protocol version with checksums on streams that are not encrypted.
-pub(crate) const SUMS_SINCE: u8 = 3;
+/// The protocol versions that this build speaks.
+pub const VERSIONS: VersionRange = VersionRange { min: 3, max: 3 };
 
 /// The longest metadata of a member. With it, two statements fit into a packet.
 pub const MAX_METADATA: usize = 512;

@@ -4,7 +4,7 @@
 use uuid::Uuid;
 
 use super::sum::short;
-use super::{ClusterHash, SUMS_SINCE, VERSIONS, VersionRange};
+use super::{ClusterHash, VERSIONS, VersionRange};
 
 /// `MSTR`.
 const MAGIC: [u8; 4] = *b"MSTR";
@@ -92,10 +92,7 @@ impl Preface {
         out[8..16].copy_from_slice(&self.cluster.to_bits().to_le_bytes());
         out[16..32].copy_from_slice(self.sender.as_bytes());
         out[32..].copy_from_slice(self.target.as_bytes());
-        // Members without checksums send zero and ignore this byte.
-        if self.versions.max >= SUMS_SINCE {
-            out[SUM] = Self::sum(&out);
-        }
+        out[SUM] = Self::sum(&out);
         out
     }
 
@@ -112,8 +109,7 @@ impl Preface {
         if [*m0, *m1, *m2, *m3] != MAGIC {
             return Err(PrefaceError::Magic);
         }
-        // A value other than zero is a checksum, even if the damaged version says otherwise.
-        if (*max >= SUMS_SINCE || *sum != 0) && *sum != Self::sum(bytes) {
+        if *sum != Self::sum(bytes) {
             return Err(PrefaceError::Malformed);
         }
         let (cluster, ids) = rest.split_at(8);
@@ -326,11 +322,13 @@ mod tests {
     }
 
     #[test]
-    fn a_preface_without_a_checksum_is_accepted() {
-        let older = Preface { versions: VersionRange { min: 1, max: 2 }, ..preface() };
-        assert_eq!(older.encode()[SUM], 0);
-        assert_eq!(Preface::decode(&older.encode()), Ok(older));
-        assert_eq!(older.answer(ClusterHash::of("muster"), Uuid::from_u128(2)).verdict, Ok(2));
+    fn only_members_that_speak_version_3_are_accepted() {
+        let verdict = |max| {
+            let preface = Preface { versions: VersionRange { min: 1, max }, ..preface() };
+            preface.answer(ClusterHash::of("muster"), Uuid::from_u128(2)).verdict
+        };
+        assert_eq!(verdict(2), Err(Refusal::Version));
+        assert_eq!(verdict(3), Ok(3));
     }
 
     #[test]
@@ -345,8 +343,6 @@ mod tests {
                 assert!(Answer::decode(&bytes).is_err(), "bit {bit} of byte {byte}");
             }
         }
-        let older = Answer { verdict: Ok(2), versions: VersionRange { min: 1, max: 2 }, ..answer };
-        assert_eq!(Answer::decode(&older.encode()), Ok(older));
     }
 
     proptest! {

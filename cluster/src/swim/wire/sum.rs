@@ -9,7 +9,7 @@
 
 use super::envelope::ENVELOPE_HEAD;
 
-/// The message type of a checksum. Members before 2.4 skip it, because they do not know the type.
+/// The message type of a checksum.
 pub(super) const SUM: u8 = 16;
 /// Type, length and CRC-32.
 pub(in crate::swim) const SUM_LEN: usize = 3 + 4;
@@ -27,11 +27,8 @@ pub(in crate::swim) fn put(packet: &mut Vec<u8>) {
     packet[AT..AT + 4].copy_from_slice(&sum);
 }
 
-/// Whether the checksum is correct, or there is none. Members before 2.4 send none.
+/// Whether the packet has a correct checksum.
 pub(in crate::swim) fn holds(packet: &[u8]) -> bool {
-    if packet.get(ENVELOPE_HEAD) != Some(&SUM) {
-        return true;
-    }
     packet.get(ENVELOPE_HEAD..AT) == Some(&HEAD) && packet.get(AT..AT + 4) == Some(&sum(packet))
 }
 
@@ -64,18 +61,11 @@ mod tests {
         for bit in 0..packet.len() * 8 {
             let mut flipped = packet.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            // A flip in the type makes it a message of an unknown type, which is skipped.
-            let unknown = bit / 8 == ENVELOPE_HEAD;
-            assert_eq!(holds(&flipped), unknown, "bit {bit}");
+            assert!(!holds(&flipped), "bit {bit}");
         }
         for len in 0..packet.len() {
-            assert_eq!(holds(&packet[..len]), len <= ENVELOPE_HEAD, "{len} bytes");
+            assert!(!holds(&packet[..len]), "{len} bytes");
         }
-    }
-
-    #[test]
-    fn packets_without_a_checksum_are_accepted() {
-        assert!(holds(&[]) && holds(&[0; 100]));
     }
 
     #[test]

@@ -85,7 +85,7 @@ fn message() -> impl Strategy<Value = Message> {
 }
 
 fn packet(messages: &[Message]) -> Vec<u8> {
-    let mut out = head(1, CLUSTER, Uuid::from_u128(1));
+    let mut out = head(CLUSTER, Uuid::from_u128(1));
     for message in messages {
         out.extend_from_slice(&message.encode());
     }
