@@ -220,14 +220,14 @@ async fn a_ring_write_is_sent_to_one_node_at_a_time() {
     assert_eq!(nodes.iter().map(|node| node.all().len()).sum::<usize>(), 1);
 }
 
-/// A node of release 2.4 refuses the parameter that it does not know.
-fn old(request: &stand_in::Request) -> Action {
-    if number(request).is_some() { error(400, "bad_request", r#""not_applied""#) } else { put(5) }
+/// A node whose cluster has no room for another session.
+fn full(request: &stand_in::Request) -> Action {
+    if number(request).is_some() { error(409, "conflict", r#""not_applied""#) } else { put(5) }
 }
 
 #[tokio::test]
-async fn a_node_that_knows_no_sessions_gets_a_key() {
-    let node = StandIn::start(old).await;
+async fn a_node_that_refuses_the_session_gets_a_key() {
+    let node = StandIn::start(full).await;
     let client = client([&node]);
     for _ in 0..2 {
         assert_eq!(client.put("k", "v").await.unwrap().revision, 5);
@@ -241,19 +241,19 @@ async fn a_node_that_knows_no_sessions_gets_a_key() {
 
 #[tokio::test]
 async fn a_write_that_may_be_applied_is_not_sent_with_a_key() {
-    let new = StandIn::start(|_| Action::BreakOff).await;
-    let node = StandIn::start(old).await;
+    let rude = StandIn::start(|_| Action::BreakOff).await;
+    let node = StandIn::start(full).await;
     let mut uncertain = 0;
     for _ in 0..16 {
-        let before = (new.kv().len(), node.kv().len());
-        let written = client([&new, &node]).put("k", "v").timeout(Duration::from_millis(200)).await;
-        if new.kv().len() > before.0 {
+        let before = (rude.kv().len(), node.kv().len());
+        let written = client([&rude, &node]).put("k", "v").timeout(Duration::from_millis(200)).await;
+        if rude.kv().len() > before.0 {
             uncertain += 1;
             assert_eq!(written.unwrap_err().outcome(), Outcome::Unknown);
             assert!(node.kv()[before.1..].iter().all(|request| number(request).is_some()));
         }
     }
-    assert!(uncertain > 0, "the new node was never asked first");
+    assert!(uncertain > 0, "the rude node was never asked first");
 }
 
 #[tokio::test]
@@ -453,7 +453,7 @@ async fn writes_go_to_the_leader_once_it_is_discovered() {
     let address = leader.address.clone();
     let follower = StandIn::start(move |request| {
         let members = |id: String, http: &str| {
-            format!(r#"{{"id":"{id}","name":"n","http":"{http}","peer":"","state":"alive","incarnation":1,"role":null,"priority":0,"last_seen_ms":null}}"#)
+            format!(r#"{{"id":"{id}","name":"n","http":"{http}","peer":"","state":"alive","incarnation":1,"role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#)
         };
         let body = match request.path() {
             "/cluster/members" => {
@@ -479,7 +479,9 @@ async fn writes_go_to_the_leader_once_it_is_discovered() {
 #[tokio::test]
 async fn a_listing_has_several_pages() {
     let node = StandIn::start(|request| {
-        let item = |key: &str| format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2}}"#);
+        let item = |key: &str| {
+            format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2,"version":1}}"#)
+        };
         let body = match request.target.contains("start_after=b%2F1") {
             false => format!(r#"{{"revision":5,"items":[{},{}],"next":"b/1"}}"#, item("a"), item("b/1")),
             true => format!(r#"{{"revision":6,"items":[{}],"next":null}}"#, item("c")),

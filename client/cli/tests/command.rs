@@ -204,7 +204,9 @@ async fn a_full_output_does_not_hide_the_write() {
 async fn a_long_key_does_not_widen_the_other_rows() {
     let long = "k".repeat(1024);
     let node = StandIn::start(move |_| {
-        let item = |key: &str| format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2}}"#);
+        let item = |key: &str| {
+            format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2,"version":1}}"#)
+        };
         stand_in::answer(200, 1, &format!(r#"{{"revision":2,"items":[{},{}],"next":null}}"#, item("a"), item(&long)))
     })
     .await;
@@ -216,7 +218,8 @@ async fn a_long_key_does_not_widen_the_other_rows() {
 
 #[tokio::test]
 async fn one_setting_can_be_shown() {
-    let node = StandIn::start(|_| stand_in::answer(200, 1, r#"{"voters":5,"replace_after":"7m"}"#)).await;
+    let config = r#"{"voters":5,"replace_after":"7m","history_keep":"1h","history_size":"1GiB"}"#;
+    let node = StandIn::start(move |_| stand_in::answer(200, 1, config)).await;
     for (name, value) in [("voters", "5\n"), ("replace-after", "7m\n")] {
         let output = run(&["config", name, "--endpoint", &node.address]).await;
         assert_eq!(String::from_utf8(output.stdout).unwrap(), value, "{name}");
@@ -345,7 +348,7 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
     let member = |n: u128, http: &str, name: &str, role: &str| {
         let id = stand_in::id(n);
         serde_json::json!({"id": id, "name": name, "http": http, "peer": "p:1", "state": "alive", "incarnation": 1,
-            "role": role, "priority": 0, "last_seen_ms": null})
+            "role": role, "priority": 0, "last_seen_ms": null, "suspected_by": []})
     };
     let replica = |n: u128| serde_json::json!({"id": stand_in::id(n), "name": format!("n{n}"), "matched_index": 1, "lag": 0, "state": "alive"});
     let one = stand_in::id(1);
@@ -357,7 +360,8 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
             "role": "leader", "term": 1, "leader": one, "leader_since_ms": 1, "no_leader_reason": null,
             "last_log_index": 1, "committed_index": 1, "applied_index": 1, "revision": 1,
             "voters": [replica(1), replica(2)], "learners": [], "failures_tolerated": 0,
-            "disk": {"log_bytes": 1, "state_bytes": 1, "free_bytes": 1_u64 << 40, "sync_ms_p50": 1.0, "sync_ms_p99": 1.0, "full": false},
+            "disk": {"log_bytes": 1, "state_bytes": 1, "history_bytes": 1, "written_bytes": 1, "applied_bytes": 1,
+                "free_bytes": 1_u64 << 40, "sync_ms_p50": 1.0, "sync_ms_p99": 1.0, "full": false},
             "network": [{"id": two, "connected": true, "version": 1, "round_trip_ms": 1.0, "last_error": null}]}),
         "/cluster/leader" => serde_json::json!({"id": one, "name": "n1", "http": "127.0.0.1:2", "term": 1}),
         "/readyz" => serde_json::json!({"ok": true, "checks": {}}),

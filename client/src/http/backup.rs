@@ -41,7 +41,7 @@ impl Client {
         let request = Request { waits: true, streams: true, slow: true, ..Request::get("/backup".to_owned()) };
         let mut answer = self.call(&request, Aim::Any, None).await?;
         let (Some(revision), Some(mut body)) = (answer.number(header::REVISION), answer.rest.take()) else {
-            return Err(answer.garbled(false, "a backup needs release 3.2 or later".to_owned()).into());
+            return Err(answer.garbled(false, "the answer is not a backup".to_owned()).into());
         };
         loop {
             match timeout(SILENCE, body.chunk()).await {

@@ -17,7 +17,7 @@ use crate::api::{Key, header};
 /// A listing in byte order of the keys. All pages show the revision of the first, so the listing is one consistent
 /// snapshot. The client keeps one page in memory.
 ///
-/// While nodes of release 3.0 are in the cluster, later pages may show a later state.
+/// Until a new or restored cluster has begun its history, later pages may show a later state.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until a page is asked for"]
 pub struct List {

@@ -32,7 +32,7 @@ pub struct Entry {
     pub create_revision: u64,
     /// The revision that last wrote it. [`Put::if_revision`](super::Put::if_revision) compares it.
     pub modify_revision: u64,
-    /// The number of writes since the key was created, from 1; 0 if the node's release does not count them.
+    /// The number of writes since the key was created, from 1.
     pub version: u64,
     /// The lease with which the key ends.
     pub lease: Option<LeaseId>,

@@ -61,10 +61,9 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
     }
 }
 
-/// Whether a node may have refused a write because of its session. Releases up to 2.4 do not know the parameter (400),
-/// and later ones refuse a session that the cluster has forgotten (409).
+/// Whether a node may have refused a write because of its session: the cluster has forgotten it, or has no room for it.
 pub(super) fn refuses_session(error: &Error) -> bool {
-    matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::Conflict))
+    error.code() == Some(ErrorCode::Conflict)
 }
 
 /// Returns how long to wait before attempt number `attempt + 1`: twice as long each time. `chance` (0 to 1) spreads

@@ -268,7 +268,7 @@ impl RingGet {
         let request = Request { waits: true, ..Request::get(target.into_string()) };
         let answer = self.client.call_owner(key.to_str()?, &request, self.timeout).await?;
         let Some(context) = answer.text(header::CONTEXT).map(str::to_owned) else {
-            // Earlier releases have no such path, which says nothing about the key.
+            // A 404 without a context, for example from a proxy, says nothing about the key.
             return Err(answer.into_error(false, Server::Node));
         };
         let is_present = answer.status.is_success();

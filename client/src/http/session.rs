@@ -10,7 +10,7 @@ use super::builder::REMEMBERED;
 use super::moment::Moment;
 use crate::api::session::{Session, Ticket};
 
-/// 1 min: during a rolling upgrade, a client tries again this often whether all nodes know sessions.
+/// 1 min: while the cluster has no room for another session, a client asks again this often.
 const REFUSED: Duration = Duration::from_secs(60);
 
 /// The present session of a client.

@@ -46,12 +46,9 @@ pub struct Member {
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_seen_ms: Option<u64>,
     /// The last round trip of a probe, in milliseconds; `null` if there was none, and for the node that answers.
-    #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(required, minimum = 0))]
     pub round_trip_ms: Option<f64>,
     /// The members that suspect it, the first one first; empty unless it is suspect.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(required))]
     pub suspected_by: Vec<Uuid>,
 }
 
@@ -160,8 +157,7 @@ pub struct Status {
     pub applied_index: u64,
     /// The revision applied here.
     pub revision: u64,
-    /// The oldest revision that can be read; `null` until all nodes run release 3.1 or later.
-    #[serde(default)]
+    /// The oldest revision that can be read; `null` until a new or restored cluster has begun its history.
     pub oldest_revision: Option<u64>,
     /// The members that vote.
     pub voters: Vec<Replica>,
@@ -207,15 +203,12 @@ pub struct Disk {
     /// Size of the state in bytes.
     pub state_bytes: u64,
     /// Size of the history in bytes.
-    #[serde(default)]
     pub history_bytes: u64,
     /// Free bytes on the file system.
     pub free_bytes: u64,
     /// Bytes that the node wrote to its disk since its start.
-    #[serde(default)]
     pub written_bytes: u64,
     /// Bytes of keys and values in the writes that it applied since then.
-    #[serde(default)]
     pub applied_bytes: u64,
     /// Median duration of the last log syncs, in milliseconds.
     pub sync_ms_p50: f64,
@@ -225,7 +218,6 @@ pub struct Disk {
     pub full: bool,
     /// For how many milliseconds the disk has not responded; `null` if it responds. The other figures are older than
     /// that.
-    #[serde(default)]
     pub stalled_ms: Option<u64>,
 }
 
@@ -258,12 +250,8 @@ pub struct Config {
     /// How long a voter must be dead before a learner replaces it, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(required))]
     pub history_keep: String,
     /// The size beyond which the history drops its oldest revisions earlier, such as `1GiB`.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(required))]
     pub history_size: String,
 }
 

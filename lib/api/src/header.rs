@@ -12,7 +12,7 @@ pub const CREATE_REVISION: &str = "muster-create-revision";
 pub const KEY_VERSION: &str = "muster-key-version";
 /// The lease of the key, if it has one.
 pub const LEASE: &str = "muster-lease";
-/// The oldest revision that can be read; on listings. It is absent until all nodes run release 3.1 or later.
+/// The oldest revision that can be read; on listings. It is absent until the history has begun.
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// An upper bound of how stale the answer is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";

@@ -92,8 +92,6 @@ pub struct Item {
     /// The revision that last wrote it. `If-Match` compares it.
     pub modify_revision: u64,
     /// The number of writes since the key was created, from 1. Releases up to 3.0 did not count.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(required))]
     pub version: u64,
     /// The lease with which the key ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -83,10 +83,9 @@ pub struct Registered {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflict: Vec<Uuid>,
     /// Whether no cluster has this name because a person deleted its record, and not because the registry has lost its
-    /// data. Releases up to 2.3 do not send it.
-    #[serde(default)]
+    /// data.
     pub forgotten: bool,
-    /// While no cluster is known: the reason why no node founds one yet, in words. Releases up to 2.4 do not send it.
+    /// While no cluster is known: the reason why no node founds one yet, in words.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub waits_for: Option<String>,

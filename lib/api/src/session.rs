@@ -18,8 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-/// The query parameter that holds a [`WriteId`]. It is not a header, because releases up to 2.4 ignore unknown headers
-/// but refuse unknown parameters: a write that they would apply twice is not applied at all.
+/// The query parameter that holds a [`WriteId`].
 pub const PARAMETER: &str = "session";
 
 /// Names one write of one session. Written as `SESSION-NUMBER-SETTLED`: 32 hex digits and two decimal numbers.

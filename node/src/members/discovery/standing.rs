@@ -78,7 +78,6 @@ pub(super) fn weigh(registries: &[Said]) -> Standing {
         Word::Said(answer) if answer.found => Standing::Offered,
         Word::Said(answer) => Standing::Waiting(match &answer.waits_for {
             Some(reason) => format!("registry {decides} says: {reason}"),
-            // A registry of 2.4 or older.
             None => format!("registry {decides} has not chosen a node to found it yet"),
         }),
         Word::Untried => Standing::Unheard,
