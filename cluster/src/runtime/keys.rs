@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -63,11 +63,6 @@ impl KeyFile {
         let text = fs::read_to_string(&self.path).map(Zeroizing::new);
         let text = text.map_err(|source| ReadKeysError::Io { path: self.path.clone(), source })?;
         Keyring::parse(&text).map_err(|source| ReadKeysError::Content { path: self.path.clone(), source })
-    }
-
-    /// Whether other users than the owner may read the file.
-    pub fn is_exposed(&self) -> bool {
-        fs::metadata(&self.path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
     }
 }
 
@@ -183,6 +178,8 @@ impl SharedKeyring {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
     use crate::keyring::{Entry, Key};
 
@@ -198,9 +195,8 @@ mod tests {
         let ring = Keyring::sealed(Key::new(std::array::from_fn(|at| at as u8)));
         file.store(&ring).unwrap();
         assert_eq!(file.read().unwrap(), ring);
-        assert!(!file.is_exposed());
-        fs::set_permissions(folder.path().join("keys"), fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(file.is_exposed());
+        let mode = fs::metadata(folder.path().join("keys")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
     }
 

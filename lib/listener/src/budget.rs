@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - An address may hold as much of the reserve as it leaves free, and a connection a third of that.
-//! - The open part costs one atomic operation. The budget notes the holders only for the reserve.
+//! - The open part costs one atomic operation. The budget notes the consumers only for the reserve.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,13 +28,13 @@ pub struct Budget(Arc<Ledger>);
 struct Ledger {
     limit: usize,
     used: AtomicUsize,
-    /// The part of the reserve that each holder has.
-    reserve: Mutex<HashMap<Holder, usize>>,
+    /// The part of the reserve that each consumer has.
+    reserve: Mutex<HashMap<Consumer, usize>>,
 }
 
 /// A unit of fairness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Holder {
+pub enum Consumer {
     /// One connection.
     Connection(Remote),
     /// All connections from one IP address.
@@ -102,16 +102,16 @@ impl Budget {
     }
 
     /// Whether a client that takes `amount` leaves enough of the reserve to others.
-    fn is_fair(&self, reserve: &HashMap<Holder, usize>, client: Remote, amount: usize) -> bool {
+    fn is_fair(&self, reserve: &HashMap<Consumer, usize>, client: Remote, amount: usize) -> bool {
         let beyond = self.used().saturating_add(amount).saturating_sub(self.open_part());
         let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
-        let held = |holder| reserve.get(&holder).unwrap_or(&0) + amount.min(beyond);
-        let [connection, address] = Holder::of(client).map(held);
+        let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
+        let [connection, address] = Consumer::of(client).map(held);
         connection <= free / 3 && address <= free
     }
 }
 
-impl Holder {
+impl Consumer {
     /// The connection of a client, and its address.
     pub fn of(client: Remote) -> [Self; 2] {
         [Self::Connection(client), Self::Address(client.map(|client| client.ip()))]
@@ -143,10 +143,10 @@ impl Share {
                 return Err(NoRoom);
             }
             let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
-            // At least 1, so that dropping the share removes its holders.
+            // At least 1, so that dropping the share removes its consumers.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
-            for holder in Holder::of(self.client) {
-                *reserve.entry(holder).or_default() += reserved;
+            for consumer in Consumer::of(self.client) {
+                *reserve.entry(consumer).or_default() += reserved;
             }
             self.reserved += reserved;
         }
@@ -163,9 +163,9 @@ impl Drop for Share {
             return;
         }
         let mut reserve = ledger.reserve.lock();
-        for holder in Holder::of(self.client) {
-            if let Some(held) = reserve.remove(&holder).filter(|held| *held > self.reserved) {
-                reserve.insert(holder, held - self.reserved);
+        for consumer in Consumer::of(self.client) {
+            if let Some(held) = reserve.remove(&consumer).filter(|held| *held > self.reserved) {
+                reserve.insert(consumer, held - self.reserved);
             }
         }
     }

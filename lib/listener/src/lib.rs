@@ -37,7 +37,7 @@ use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
-pub use budget::{Budget, Holder, NoRoom, Remote, Share};
+pub use budget::{Budget, Consumer, NoRoom, Remote, Share};
 pub use endless::{TooManyStreams, endless};
 pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;

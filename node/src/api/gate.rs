@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::login::{self, Login, Logins};
 use crate::model::access::Needs;
 use crate::model::users::{Permission, UserChange, Users};
-use crate::model::{AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, WriteError};
+use crate::model::{AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rights, WriteError};
 use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 
@@ -81,6 +81,17 @@ impl Caller {
     /// The origin of a write without a mark for retries.
     pub(super) fn origin(&self) -> Origin {
         Origin::from(&self.author)
+    }
+
+    /// The caller's rights under these users and roles.
+    pub(super) fn rights(&self, users: &Users) -> Result<Rights<'_>, Denial> {
+        self.author.rights(users).map_err(|error| match error {
+            AccessError::UnknownCertificate => {
+                let name = self.name().unwrap_or_default();
+                Denial::Forbidden(format!("the certificate's common name {name:?} is not a user"))
+            }
+            error => error.into(),
+        })
     }
 
     /// The login, if the client has sent a password.
@@ -209,27 +220,12 @@ impl Gate {
         login
     }
 
-    /// The users and the caller's name, if the caller is limited to some keys.
-    pub(super) fn limited<'a>(&self, caller: &'a Caller) -> Result<Option<(Arc<Users>, &'a str)>, Denial> {
-        let users = self.users.borrow();
-        match caller.author.limited(&users) {
-            Ok(name) => Ok(name.map(|name| (users.clone(), name))),
-            Err(AccessError::UnknownCertificate) => {
-                let name = caller.name().unwrap_or_default();
-                Err(Denial::Forbidden(format!("the certificate's common name {name:?} is not a user")))
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-
     /// Allows a call.
     pub(super) fn allow(&self, caller: &Caller, level: Level) -> Result<(), Denial> {
-        match (level, self.limited(caller)) {
+        match (level, caller.rights(&self.users.borrow())) {
             (Level::Anyone, _) => Ok(()),
-            (Level::Root, Ok(Some((_, name)))) => {
-                Err(Denial::Forbidden(format!("this call needs the role `root`, which {name:?} does not have")))
-            }
-            (Level::User | Level::Root, limited) => limited.map(drop),
+            (Level::Root, Ok(Rights::OfUser(name))) => Err(needs_root(name)),
+            (Level::User | Level::Root, rights) => rights.map(drop),
         }
     }
 
@@ -241,8 +237,9 @@ impl Gate {
         space: Space,
         keys: impl FnOnce() -> Keys,
     ) -> Result<(), Denial> {
-        self.limited(caller)?
-            .map_or(Ok(()), |(users, name)| permitted(&users, name, Permission { access, space, keys: keys() }))
+        let users = self.users.borrow();
+        let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
+        permitted(&users, name, Permission { access, space, keys: keys() })
     }
 
     /// Allows a read of the log keyspace.
@@ -252,8 +249,9 @@ impl Gate {
 
     /// Allows a write to be proposed, or a transaction to read. The replicas check the keys of its leases.
     pub(super) fn allow_operation(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
-        let Some((users, name)) = self.limited(caller)? else { return Ok(()) };
-        let Some(needs) = Needs::of(operation) else { return self.allow(caller, Level::Root) };
+        let users = self.users();
+        let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
+        let needs = Needs::of(operation).ok_or_else(|| needs_root(name))?;
         needs.permissions().try_for_each(|wanted| permitted(&users, name, wanted))
     }
 
@@ -265,7 +263,7 @@ impl Gate {
         leases: Vec<LeaseId>,
         timeout: Duration,
     ) -> Result<(), Denial> {
-        if self.limited(caller)?.is_none() || leases.is_empty() {
+        if caller.rights(&self.users())? == Rights::All || leases.is_empty() {
             return Ok(());
         }
         let author = caller.author.clone();
@@ -320,6 +318,10 @@ impl Gate {
     }
 }
 
+fn needs_root(name: &str) -> Denial {
+    Denial::Forbidden(format!("this call needs the role `root`, which {name:?} does not have"))
+}
+
 fn permitted(users: &Users, name: &str, wanted: Permission) -> Result<(), Denial> {
     let denial = || Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_json().to_string()));
     users.allows(name, &wanted).then_some(()).ok_or_else(denial)
@@ -333,7 +335,7 @@ fn lease_permitted(
     lease: LeaseId,
     keys: &[Bytes],
 ) -> Result<(), Denial> {
-    let Some(name) = author.limited(users)? else { return Ok(()) };
+    let Rights::OfUser(name) = author.rights(users)? else { return Ok(()) };
     let allows = |key: &Bytes| users.granted(name, access, Space::Kv).any(|granted| granted.contains(key));
     if keys.iter().all(allows) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use muster_cluster::world;
-use muster_listener::{Budget, Holder, Remote, Share};
+use muster_listener::{Budget, Consumer, Remote, Share};
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -57,7 +57,7 @@ pub(super) struct Logins {
     waiting: Budget,
     /// A password passes the queues of its connection and of its address before it waits for a thread. So addresses
     /// take turns, and so do the connections of one address.
-    queues: Mutex<HashMap<Holder, Weak<Semaphore>>>,
+    queues: Mutex<HashMap<Consumer, Weak<Semaphore>>>,
 }
 
 impl Login {
@@ -200,7 +200,7 @@ impl Logins {
 
     /// Waits until a client may use a thread.
     async fn turn(&self, client: Remote) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
-        let [connection, address] = Holder::of(client).map(|holder| self.queue(holder));
+        let [connection, address] = Consumer::of(client).map(|consumer| self.queue(consumer));
         let mut permits = Vec::new();
         for queue in [connection, address, self.threads.clone()] {
             permits.push(queue.acquire_owned().await.map_err(|_| Denial::Overloaded)?);
@@ -208,14 +208,14 @@ impl Logins {
         Ok(permits)
     }
 
-    fn queue(&self, holder: Holder) -> Arc<Semaphore> {
+    fn queue(&self, consumer: Consumer) -> Arc<Semaphore> {
         let mut queues = self.queues.lock();
-        if let Some(queue) = queues.get(&holder).and_then(Weak::upgrade) {
+        if let Some(queue) = queues.get(&consumer).and_then(Weak::upgrade) {
             return queue;
         }
         queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = Arc::new(Semaphore::new(self.thread_count));
-        queues.insert(holder, Arc::downgrade(&queue));
+        queues.insert(consumer, Arc::downgrade(&queue));
         queue
     }
 }

@@ -38,6 +38,15 @@ pub enum Author {
     Certificate(String),
 }
 
+/// How much an author may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rights<'a> {
+    /// Everything: the author is a node or has the role `root`, or authentication is off.
+    All,
+    /// As much as the roles of this user allow.
+    OfUser(&'a str),
+}
+
 /// Why an author may not do something. New variants go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
@@ -65,21 +74,21 @@ impl Author {
         }
     }
 
-    /// The name of the user if it is limited to some keys; `None`: the author may do everything.
+    /// The author's rights under these users and roles.
     ///
     /// # Errors
     /// When the author may do nothing.
-    pub fn limited(&self, users: &Users) -> Result<Option<&str>, AccessError> {
+    pub fn rights(&self, users: &Users) -> Result<Rights<'_>, AccessError> {
         let name = match self {
-            _ if !users.enabled => return Ok(None),
-            Self::Node => return Ok(None),
+            _ if !users.enabled => return Ok(Rights::All),
+            Self::Node => return Ok(Rights::All),
             Self::Anonymous => return Err(AccessError::Anonymous),
             Self::Login { name, fingerprint } if users.fingerprint(name) == Some(*fingerprint) => name,
             Self::Unproven | Self::Login { .. } => return Err(AccessError::Unproven),
             Self::Certificate(name) if users.users.contains_key(name) => name,
             Self::Certificate(_) => return Err(AccessError::UnknownCertificate),
         };
-        Ok((!users.is_root(name)).then_some(name))
+        Ok(if users.is_root(name) { Rights::All } else { Rights::OfUser(name) })
     }
 }
 

@@ -18,7 +18,7 @@ pub mod txn;
 pub mod users;
 mod version;
 
-pub use access::{AccessError, Author};
+pub use access::{AccessError, Author, Rights};
 pub use command::{ClusterOperation, Command, Envelope, Origin, RetryMark, Write};
 pub use error::{ReadError, WriteError};
 pub use event::{Cursor, Event};

@@ -21,7 +21,9 @@ use super::types::NodeId;
 use super::view::ClusterView;
 use super::wire::{AdminCall, AdminRefusal, Answer, Call, Calls, Refusal};
 use crate::model::users::Users;
-use crate::model::{AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Write, settings};
+use crate::model::{
+    AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
+};
 use crate::peers::rpc::RpcError;
 
 /// How long the leader works on a forwarded request.
@@ -114,7 +116,7 @@ impl Requests {
         if !self.view.leads() || Instant::now() >= deadline {
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
-        if author.limited(&self.users.borrow()).map_err(AdminRefusal::Denied)?.is_some() {
+        if author.rights(&self.users.borrow()).map_err(AdminRefusal::Denied)? != Rights::All {
             return Err(AdminRefusal::Denied(AccessError::NotRoot));
         }
         match call {

@@ -46,7 +46,7 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// A client that holds a lock or waits for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct Contender {
     /// The fencing token: the create revision of its key.
     pub token: u64,
     /// Its lease.
@@ -118,7 +118,7 @@ impl LockName {
 
 impl Keyspace {
     /// Waits for a lock. `None`: another client still holds it. Drop the future to leave the queue.
-    pub async fn lock(self: &Arc<Self>, request: &LockRequest) -> Result<Option<Holder>, WriteError> {
+    pub async fn lock(self: &Arc<Self>, request: &LockRequest) -> Result<Option<Contender>, WriteError> {
         let until = Instant::now() + request.wait.unwrap_or(FOR_EVER);
         let lease = match request.lease {
             LockLease::New(ttl) => return self.lock_with_new_lease(request, ttl, until).await,
@@ -138,7 +138,7 @@ impl Keyspace {
         request: &LockRequest,
         ttl: Duration,
         until: Instant,
-    ) -> Result<Option<Holder>, WriteError> {
+    ) -> Result<Option<Contender>, WriteError> {
         let timeout = request.timeout;
         let (lease, revoke) = self.grant_for_call(request, ttl).await?;
         let renew = async {
@@ -186,7 +186,7 @@ impl Keyspace {
     }
 
     /// The holder of a lock, if it has one.
-    pub async fn holder(&self, name: &LockName, timeout: Duration) -> Result<Option<Holder>, ReadError> {
+    pub async fn holder(&self, name: &LockName, timeout: Duration) -> Result<Option<Contender>, ReadError> {
         Ok(self.queue(name, timeout).await?.0.into_iter().next())
     }
 
@@ -199,7 +199,9 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<Option<u64>, WriteError> {
         let (queue, _) = self.queue(name, timeout).await?;
-        let Some(Holder { key, .. }) = queue.into_iter().find(|holder| holder.token == token) else { return Ok(None) };
+        let Some(Contender { key, .. }) = queue.into_iter().find(|contender| contender.token == token) else {
+            return Ok(None);
+        };
         let compares = vec![created_at(&key, token)];
         let txn = Txn { compares, then: vec![Step::Delete(Keys::One(key))], otherwise: Vec::new() };
         let released = self.txn(Arc::new(txn), author.into(), timeout).await?;
@@ -207,7 +209,7 @@ impl Keyspace {
     }
 
     /// The clients of a lock in their order, and the revision at which that was so.
-    async fn queue(&self, name: &LockName, timeout: Duration) -> Result<(Vec<Holder>, u64), ReadError> {
+    async fn queue(&self, name: &LockName, timeout: Duration) -> Result<(Vec<Contender>, u64), ReadError> {
         let prefix = &name.prefix;
         let mut query = PageQuery::from(Keys::Prefix(prefix.clone()));
         let mut queue = Vec::new();
@@ -219,7 +221,7 @@ impl Keyspace {
                 let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());
                 // In etcd, every key with the prefix waits in the queue. Only the caller's own lease is ever returned.
                 let lease = named.or(name.is_of_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
-                Some(Holder {
+                Some(Contender {
                     token: found.create_revision,
                     lease,
                     key,
@@ -228,7 +230,7 @@ impl Keyspace {
                 })
             }));
             if !page.more {
-                queue.sort_by_key(|holder| holder.token);
+                queue.sort_by_key(|contender| contender.token);
                 return Ok((queue, page.revision));
             }
         }
@@ -250,7 +252,7 @@ impl<'a> Waiter<'a> {
         Self { keyspace, request, lease, key: request.name.key(lease), cleanup: None }
     }
 
-    async fn wait(&mut self, until: Instant) -> Result<Option<Holder>, WriteError> {
+    async fn wait(&mut self, until: Instant) -> Result<Option<Contender>, WriteError> {
         // The revision at which this call took the ownership of the key.
         let mut written = None;
         loop {
@@ -266,7 +268,7 @@ impl<'a> Waiter<'a> {
                     let own = &queue[0];
                     if written == Some(own.modified) || self.claim(own).await? {
                         let value = self.request.value.as_ref().unwrap_or(&own.value).clone();
-                        return Ok(Some(Holder { lease: self.lease, value, ..own.clone() }));
+                        return Ok(Some(Contender { lease: self.lease, value, ..own.clone() }));
                     }
                 }
                 (Some(place), None) => {
@@ -296,7 +298,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// The transaction that writes the key again, if these clients are still in the queue.
-    fn rewrite(&self, present: &[Holder]) -> Txn {
+    fn rewrite(&self, present: &[Contender]) -> Txn {
         let compares = present.iter().map(|client| created_at(&client.key, client.token)).collect();
         let value = self.request.value.clone();
         let put = Put { key: self.key.clone(), value, content_type: None, lifetime: Lifetime::Unchanged };
@@ -324,13 +326,13 @@ impl<'a> Waiter<'a> {
     }
 
     /// Writes the key that holds the lock, so that its owner can no longer delete it. False: the key is gone.
-    async fn claim(&self, own: &Holder) -> Result<bool, WriteError> {
+    async fn claim(&self, own: &Contender) -> Result<bool, WriteError> {
         let txn = self.rewrite(std::slice::from_ref(own));
         Ok(put_if(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
     /// Waits for a change of this call's key, or of the key ahead. False: `until` came first.
-    async fn changed(&self, ahead: &Holder, revision: u64, until: Instant) -> Result<bool, ReadError> {
+    async fn changed(&self, ahead: &Contender, revision: u64, until: Instant) -> Result<bool, ReadError> {
         let changed = |key: &Bytes| self.keyspace.changed(key.clone(), revision, until, self.request.timeout);
         tokio::select! {
             ahead = changed(&ahead.key) => ahead,

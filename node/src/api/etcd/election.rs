@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::model::{Freshness, Keys};
-use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
+use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// A client without a lease gets one of a minute, as in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<Ca
     if request.value.len() > call.app.etcd_limits.value_size {
         return Err(Status::TOO_LARGE);
     }
-    let Holder { token, lease, key, .. } = acquire(call, &request, Some(request.value.clone())).await?;
+    let Contender { token, lease, key, .. } = acquire(call, &request, Some(request.value.clone())).await?;
     let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
     Ok(CampaignResponse { header: call.now(), leader })
 }
@@ -127,7 +127,7 @@ async fn as_leader(
     kv::txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() }).await
 }
 
-async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Holder, Status> {
+async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Contender, Status> {
     let name = LockName::of_etcd(&request.name);
     let given = lease::id(request.lease);
     // The key of a client must not be too long.

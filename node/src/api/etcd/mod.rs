@@ -197,7 +197,7 @@ async fn admit<R>(
     }
     let caller = app.gate.identify(proof, peer).await?;
     app.gate.allow(&caller, level(method))?;
-    let denial = if level(method) == Level::Anyone { app.gate.limited(&caller).err() } else { None };
+    let denial = if level(method) == Level::Anyone { app.gate.allow(&caller, Level::User).err() } else { None };
     let is_unauthenticated = objection.is_some() || denial.is_some();
     let needs_place = is_unauthenticated && method == Method::HealthWatch;
     let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));

@@ -19,7 +19,7 @@ use super::query::{self, Query};
 use super::{answer, body, caller, idempotency, txn, unless_left};
 use crate::api::AppState;
 use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
-use crate::service::lock::{Holder, LockLease, LockName, LockRequest};
+use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// Grant a lease.
 #[cfg_attr(test, utoipa::path(
@@ -209,7 +209,7 @@ fn allowed(app: &AppState, request: &HttpRequest, name: &Key, access: Access) ->
     Ok(lock)
 }
 
-fn held(Holder { token, lease, key, value, .. }: Holder) -> HttpResponse {
+fn held(Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
     answer::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) })
 }
 

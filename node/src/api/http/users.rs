@@ -19,6 +19,7 @@ use super::{answer, body, caller};
 use crate::api::AppState;
 use crate::api::gate::Level;
 use crate::model::Keys;
+use crate::model::Rights;
 use crate::model::users::{Permission, Secrets, UserChange};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
@@ -49,9 +50,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     app.gate.catch_up().await;
     let caller = caller(request);
     let all = app.gate.users();
-    let only = app.gate.limited(&caller)?.map(|(_, name)| name);
-    let users = all.users.iter().filter(|(name, _)| only.is_none_or(|only| only == *name));
-    let is_shown = |role: &String| only.is_none() || users.clone().any(|(_, user)| user.roles.contains(role));
+    let rights = caller.rights(&all)?;
+    let users = all.users.iter().filter(|(name, _)| rights == Rights::All || rights == Rights::OfUser(name));
+    let is_shown = |role: &String| rights == Rights::All || users.clone().any(|(_, user)| user.roles.contains(role));
     let roles = all.roles.iter().filter(|(name, _)| is_shown(name));
     Ok(answer::ok(&json::Users {
         enabled: all.enabled,

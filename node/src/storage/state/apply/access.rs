@@ -8,7 +8,7 @@ use muster_api::users::{Access, Space};
 use super::Applier;
 use crate::model::access::Needs;
 use crate::model::users::Users;
-use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Write};
+use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Rights, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, Leased};
 
@@ -24,9 +24,9 @@ impl Applier<'_> {
 
     fn access_error(&self, author: &Author, command: &Command) -> Result<Option<AccessError>, StateError> {
         let users = self.state.users.borrow();
-        let name = match author.limited(&users) {
-            Ok(Some(name)) => name,
-            Ok(None) => return Ok(None),
+        let name = match author.rights(&users) {
+            Ok(Rights::OfUser(name)) => name,
+            Ok(Rights::All) => return Ok(None),
             Err(error) => return Ok(Some(error)),
         };
         let needs = match command {
