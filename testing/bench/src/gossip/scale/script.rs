@@ -20,6 +20,11 @@ const PING_REQ: u8 = 3;
 const ALIVE: u8 = 4;
 const DIGEST: u8 = 11;
 
+/// The type and the length of the checksum, which is the first message of a packet.
+const SUM_HEAD: [u8; 3] = [16, 4, 0];
+/// The offset of its four bytes.
+const SUM_AT: usize = HEAD + SUM_HEAD.len();
+
 /// A packet that is being written.
 #[derive(Debug)]
 pub(crate) struct Packet(Vec<u8>);
@@ -27,9 +32,10 @@ pub(crate) struct Packet(Vec<u8>);
 impl Packet {
     pub(crate) fn new(cluster: ClusterHash, sender: Uuid) -> Self {
         let mut out = Vec::with_capacity(PACKET);
-        out.extend_from_slice(b"MS\x02\x00");
+        out.extend_from_slice(b"MS\x03\x00");
         out.extend_from_slice(&cluster.to_bits().to_le_bytes());
         out.extend_from_slice(sender.as_bytes());
+        out.extend_from_slice(&SUM_HEAD);
         Self(out)
     }
 
@@ -61,7 +67,7 @@ impl Packet {
         let stamp = of.last_stamp.to_bits().to_le_bytes();
         let boot = of.boot.to_le_bytes();
         let port = of.address.port().to_le_bytes();
-        let parts: [&[u8]; 8] = [of.id.as_bytes(), &stamp, &boot, &[4], &ip.octets(), &port, &[1, 2], &of.metadata];
+        let parts: [&[u8]; 8] = [of.id.as_bytes(), &stamp, &boot, &[4], &ip.octets(), &port, &[3, 3], &of.metadata];
         let fits = self.0.len() + 3 + parts.iter().map(|part| part.len()).sum::<usize>() <= PACKET;
         if fits {
             self.message(ALIVE, &parts);
@@ -70,7 +76,9 @@ impl Packet {
     }
 
     pub(crate) fn bytes(self) -> Bytes {
-        self.0.into()
+        let sum = crc32fast::hash(&self.0).to_le_bytes();
+        let (head, messages) = self.0.split_at(SUM_AT);
+        [head, &sum, messages].concat().into()
     }
 }
 
@@ -82,9 +90,9 @@ pub(crate) struct Asked {
     pub(crate) subject: Uuid,
 }
 
-/// The ping or ping request at the beginning of a packet or frame.
+/// The ping or ping request behind the checksum of a packet.
 pub(crate) fn asked(packet: &[u8]) -> Option<Asked> {
-    let [PING | PING_REQ, _, _, a, b, c, d, rest @ ..] = packet.get(HEAD..)? else { return None };
+    let [PING | PING_REQ, _, _, a, b, c, d, rest @ ..] = packet.get(SUM_AT + 4..)? else { return None };
     let subject = Uuid::from_slice(rest.get(..16)?).ok()?;
     Some(Asked { seq: u32::from_le_bytes([*a, *b, *c, *d]), subject })
 }
