@@ -313,7 +313,8 @@ impl Inner {
         foundings.extend(learned.iter().cloned());
         match store.record(&foundings) {
             Ok(()) => {
-                (self.remembers, self.unlearned) = (true, false);
+                self.remembers = true;
+                self.unlearned = false;
                 for (name, founding) in learned {
                     let Founding { cluster_id, founder } = &founding;
                     log::info!("Learned cluster {cluster_id} under the name {name} from node {founder}");

@@ -78,27 +78,30 @@ impl Backup {
             Ok((revision, file))
         });
         let (revision, file) = placed.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-        self.keep.map_or(Ok(()), |keep| delete_old(dir, &file, keep)).map_err(failed)?;
+        if let Some(keep) = self.keep {
+            delete_old(dir, &file, keep).map_err(failed)?;
+        }
         let bytes = fs::metadata(&file)?.len();
-        Ok(match format {
+        match format {
             Format::Json => output::json(
                 &serde_json::json!({ "file": file.to_string_lossy(), "revision": revision, "bytes": bytes }),
-            ),
-            Format::Plain => output::line(&file.to_string_lossy()),
+            )?,
+            Format::Plain => output::line(&file.to_string_lossy())?,
             Format::Table => output::line(&format!(
                 "wrote and verified {}: revision {revision}, {}",
                 file.display(),
                 output::size(bytes)
-            )),
-        }?)
+            ))?,
+        }
+        Ok(())
     }
 }
 
 /// Deletes the oldest backups by the time in their names. The `newest` stays, even if the clock was set back.
 fn delete_old(dir: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     let dated = |path: PathBuf| {
-        let (revision, time) =
-            path.file_name()?.to_str()?.strip_prefix("muster-")?.strip_suffix(".backup")?.split_once('-')?;
+        let name = path.file_name()?.to_str()?;
+        let (revision, time) = name.strip_prefix("muster-")?.strip_suffix(".backup")?.split_once('-')?;
         Some((time.parse::<u64>().ok()?, revision.parse::<u64>().ok()?, path))
     };
     let mut others: Vec<_> = fs::read_dir(dir)?

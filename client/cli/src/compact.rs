@@ -32,10 +32,11 @@ impl Compact {
             None => client.txn().await?.revision,
         };
         let oldest_revision = client.compact(revision).await?;
-        Ok(match format {
-            Format::Json => output::json(&Compacted { oldest_revision }),
-            Format::Plain => output::line(&oldest_revision.to_string()),
-            Format::Table => output::line(&format!("the history begins at revision {oldest_revision}")),
-        }?)
+        match format {
+            Format::Json => output::json(&Compacted { oldest_revision })?,
+            Format::Plain => output::line(&oldest_revision.to_string())?,
+            Format::Table => output::line(&format!("the history begins at revision {oldest_revision}"))?,
+        }
+        Ok(())
     }
 }

@@ -80,9 +80,10 @@ pub(crate) struct Connect {
 
 /// Parses `NAME[:PASSWORD]`. A missing password comes from the environment `variable`, or from the terminal.
 pub(crate) fn login(user: &str, variable: &str) -> Result<Login, Error> {
-    let (name, given) = user
-        .split_once(':')
-        .map_or((user, std::env::var(variable).ok()), |(name, password)| (name, Some(password.to_owned())));
+    let (name, given) = match user.split_once(':') {
+        Some((name, password)) => (name, Some(password.to_owned())),
+        None => (user, std::env::var(variable).ok()),
+    };
     let missing =
         || Error::Invalid(format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}"));
     let password =
@@ -107,7 +108,9 @@ impl Connect {
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, Error> {
-        if let (Some(user), None) = (&self.as_user, self.login.get()) {
+        if let Some(user) = &self.as_user
+            && self.login.get().is_none()
+        {
             let _ = self.login.set(login(user, "MUSTER_PASSWORD")?);
         }
         Ok(Credentials {

@@ -55,18 +55,20 @@ impl Lease {
             Command::Renew { id, keep } => {
                 let renewed = client.renew(id).await?.ok_or_else(|| ended(id))?;
                 show(format, &renewed, renewed.ttl, format!("renewed the lease {id} for {}", renewed.ttl))?;
-                let mut pause = keep.then_some(renewed.ttl.0 / 3);
-                while let Some(time) = pause {
-                    tokio::time::sleep(time).await;
-                    pause = Some(match client.renew(id).await {
+                if !keep {
+                    return Ok(());
+                }
+                let mut pause = renewed.ttl.0 / 3;
+                loop {
+                    tokio::time::sleep(pause).await;
+                    pause = match client.renew(id).await {
                         Ok(renewed) => renewed.ok_or_else(|| ended(id))?.ttl.0 / 3,
                         Err(error) => {
                             log::warn!("the lease was not renewed: {error}");
                             Duration::from_millis(100)
                         }
-                    });
+                    };
                 }
-                Ok(())
             }
             Command::Show { id } => {
                 let mut info = client.lease_info(id, None).await?.ok_or_else(|| ended(id))?;
@@ -96,9 +98,10 @@ impl Lease {
 }
 
 fn show(format: Format, json: &impl serde::Serialize, plain: impl ToString, sentence: String) -> Result<(), Failure> {
-    Ok(match format {
-        Format::Json => output::json(json),
-        Format::Plain => output::line(&plain.to_string()),
-        Format::Table => output::line(&sentence),
-    }?)
+    match format {
+        Format::Json => output::json(json)?,
+        Format::Plain => output::line(&plain.to_string())?,
+        Format::Table => output::line(&sentence)?,
+    }
+    Ok(())
 }

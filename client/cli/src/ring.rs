@@ -455,7 +455,9 @@ impl Get {
             Some(value) => output::bytes(value)?,
             None => {}
         }
-        if let (false, [entry]) = (self.siblings, &entries[..]) {
+        if !self.siblings
+            && let [entry] = &entries[..]
+        {
             mention_siblings(&entry.key, entry.siblings);
         }
         let missing =

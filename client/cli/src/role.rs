@@ -90,11 +90,12 @@ impl Role {
             Command::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
             Command::Allow { name, access, keys } => {
                 let (keys, keyspace) = keys.scope();
-                let permission = Permission {
-                    access: [Access::Read, Access::Write, Access::ReadWrite][access as usize],
-                    keys,
-                    keyspace,
+                let access = match access {
+                    Right::Read => Access::Read,
+                    Right::Write => Access::Write,
+                    Right::Readwrite => Access::ReadWrite,
                 };
+                let permission = Permission { access, keys, keyspace };
                 (format!("the role {name} may {permission}"), Change::Allow { role: name, permission })
             }
             Command::Disallow { name, keys } => {
@@ -111,11 +112,13 @@ impl Role {
 
 impl Keys {
     fn scope(self) -> (Scope, Space) {
-        let range = Scope::Range { start: self.start.unwrap_or_default(), end: self.end };
-        (
-            self.key.map(Scope::Key).or(self.prefix.map(Scope::Prefix)).unwrap_or(range),
-            if self.ring { Space::Ring } else { Space::Kv },
-        )
+        let scope = match (self.key, self.prefix) {
+            (Some(key), _) => Scope::Key(key),
+            (None, Some(prefix)) => Scope::Prefix(prefix),
+            (None, None) => Scope::Range { start: self.start.unwrap_or_default(), end: self.end },
+        };
+        let space = if self.ring { Space::Ring } else { Space::Kv };
+        (scope, space)
     }
 }
 
@@ -126,9 +129,12 @@ async fn list(client: &Client, format: Format) -> Result<(), Failure> {
             permissions.iter().map(Permission::to_string).chain(permissions.is_empty().then(|| "nothing".to_owned()));
         texts.map(|text| [output::escaped(name.as_bytes()), text])
     });
-    Ok(match format {
-        Format::Json => output::json(&roles),
-        Format::Plain => rows.try_for_each(output::plain),
-        Format::Table => output::table(["ROLE", "MAY"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true),
-    }?)
+    match format {
+        Format::Json => output::json(&roles)?,
+        Format::Plain => rows.try_for_each(output::plain)?,
+        Format::Table => {
+            output::table(["ROLE", "MAY"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?
+        }
+    }
+    Ok(())
 }

@@ -68,7 +68,9 @@ pub(crate) fn up_elsewhere(views: &[NodeView]) -> BTreeSet<Uuid> {
         let connected: BTreeSet<Uuid> = connected.map(|link| link.id).collect();
         up.extend(alive.map(|member| member.id).filter(|id| connected.contains(id)));
     }
-    answers().for_each(|(status, _)| _ = up.remove(&status.id));
+    for (status, _) in answers() {
+        up.remove(&status.id);
+    }
     up
 }
 

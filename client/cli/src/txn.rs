@@ -73,5 +73,5 @@ fn lines(result: &OperationResult, format: Format) -> Vec<String> {
             format!("deleted {}", output::count(*deleted as usize, "key", "keys"))
         }
     };
-    Vec::from_iter((format != Format::Plain).then_some(said))
+    if format == Format::Plain { Vec::new() } else { vec![said] }
 }

@@ -73,10 +73,8 @@ impl User {
                 let is_first = client.users().await?.users.is_empty();
                 let done =
                     format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
-                (
-                    done,
-                    Change::AddUser { password: (!no_password).then(|| new_password(&name)).transpose()?, user: name },
-                )
+                let password = if no_password { None } else { Some(new_password(&name)?) };
+                (done, Change::AddUser { user: name, password })
             }
             Command::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
             Command::Passwd { name } => (
@@ -106,11 +104,12 @@ impl Login {
 /// Makes a change, and says `done`.
 pub(crate) async fn apply(client: &Client, change: &Change, done: &str, format: Format) -> Result<(), Failure> {
     client.change_users(change).await?;
-    Ok(match format {
-        Format::Json => output::json(&serde_json::json!({ "done": done })),
-        Format::Plain => Ok(()),
-        Format::Table => output::line(done),
-    }?)
+    match format {
+        Format::Json => output::json(&serde_json::json!({ "done": done }))?,
+        Format::Plain => {}
+        Format::Table => output::line(done)?,
+    }
+    Ok(())
 }
 
 async fn list(client: &Client, format: Format) -> Result<(), Failure> {

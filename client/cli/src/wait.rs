@@ -146,8 +146,10 @@ impl FromStr for Condition {
             Some(("voters", text)) => number(text).map(Self::Voters),
             Some(("down", node)) if !node.is_empty() => Ok(Self::Down(node.to_owned())),
             Some(("key", pair)) => {
-                let (key, value) =
-                    pair.split_once('=').map_or((pair, None), |(key, value)| (key, Some(value.to_owned())));
+                let (key, value) = match pair.split_once('=') {
+                    Some((key, value)) => (key, Some(value.to_owned())),
+                    None => (pair, None),
+                };
                 Key::new(key).map(|key| Self::Key(key, value)).map_err(|error| error.to_string())
             }
             _ => Err("`muster wait --help` lists the conditions".to_owned()),

@@ -103,7 +103,7 @@ impl Client {
                     hedge_at = None;
                     let may = attempts.may_send(request, self.shared.settings.remembered)
                         && attempts.latest.is_none_or(|latest| Instant::now() < latest);
-                    if let Some(another) = another.filter(|_| may && self.shared.hedges.pay()) {
+                    if let Some(another) = another && may && self.shared.hedges.pay() {
                         log::debug!("no answer from {} for {patience:?}: asking {another} as well", asked.join(", "));
                         asked.push(another.clone());
                         running.push(ask(another));

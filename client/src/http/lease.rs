@@ -93,7 +93,9 @@ async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<w
         let asked = Moment::now();
         match client.renew(id).await {
             // The caller may have been told that the lease is lost, and that must stay true.
-            Ok(renewed) => drop(confirmed.send_replace(renewed.filter(|_| last.age() < ttl).map(|_| asked))),
+            Ok(renewed) => {
+                confirmed.send_replace(renewed.filter(|_| last.age() < ttl).map(|_| asked));
+            }
             Err(_) if last.age() >= ttl => return,
             Err(error) => log::warn!("the lease {id} was not renewed: {error}"),
         }

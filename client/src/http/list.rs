@@ -103,7 +103,8 @@ impl List {
         self.client.saw(Some(page.revision));
         if has_history {
             // Every node has the same keys at that revision, so the next pages need no proof of freshness.
-            (self.revision, self.freshness) = (Some(page.revision), Freshness::default());
+            self.revision = Some(page.revision);
+            self.freshness = Freshness::default();
         }
         self.next = page.next.map_or(Next::Done, Next::After);
         Ok(Some(page.items.into_iter().map(|item| entry(item, ReadInfo { revision: page.revision, ..read })).collect()))

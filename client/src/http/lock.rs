@@ -254,7 +254,9 @@ impl Election {
                     Ok(leader) if known.as_ref() != Some(&leader) => {
                         return Ok(Some((leader.clone(), (election, changes, Some(leader)))));
                     }
-                    Ok(_) => drop(changes.try_next().await?),
+                    Ok(_) => {
+                        changes.try_next().await?;
+                    }
                     Err(error) if error.is_temporary() => sleep(PAUSE).await,
                     Err(error) => return Err(error),
                 }

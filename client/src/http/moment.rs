@@ -31,7 +31,8 @@ mod tests {
     #[test]
     fn a_suspension_counts_and_a_clock_set_back_does_not() {
         let hour = Duration::from_secs(3600);
-        let (now, wall) = (Moment::now(), SystemTime::now());
+        let now = Moment::now();
+        let wall = SystemTime::now();
         assert!(Moment { wall: wall - hour, ..now }.age() >= hour);
         assert!(Moment { wall: wall + hour, ..now }.age() < hour);
     }

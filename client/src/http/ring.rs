@@ -311,7 +311,9 @@ impl RingWrite {
     }
 
     async fn send(mut self) -> Result<RingStored, Error> {
-        if let (Ok(target), Some(consistency)) = (&mut self.write.target, self.consistency.parameter()) {
+        if let Ok(target) = &mut self.write.target
+            && let Some(consistency) = self.consistency.parameter()
+        {
             add_query(target, "consistency", consistency);
         }
         self.write.header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());

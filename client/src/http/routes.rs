@@ -126,7 +126,9 @@ impl Routes {
         if aim == Aim::Leader {
             self.leader = None;
         }
-        if let (Aim::Owners(_), Some(index)) = (aim, self.index(endpoint)) {
+        if let Aim::Owners(_) = aim
+            && let Some(index) = self.index(endpoint)
+        {
             self.known[index].is_suspect = true;
         }
     }
@@ -157,7 +159,8 @@ impl Routes {
     pub(super) fn answered(&mut self, endpoint: &str, aim: Aim, node: Option<Uuid>, leader: Option<Uuid>) {
         if let Some(index) = self.index(endpoint) {
             let known = &mut self.known[index];
-            (known.failures, known.until) = (0, None);
+            known.failures = 0;
+            known.until = None;
             if node.is_some() {
                 known.id = node;
             }
@@ -193,7 +196,10 @@ impl Routes {
         self.known.retain(|known| !complete || named(known));
         for (id, endpoint) in listed {
             match self.index(endpoint) {
-                Some(index) => (self.known[index].id, self.known[index].is_suspect) = (Some(*id), false),
+                Some(index) => {
+                    self.known[index].id = Some(*id);
+                    self.known[index].is_suspect = false;
+                }
                 None if self.known.len() < MAX_ENDPOINTS => self.known.push(Known {
                     endpoint: endpoint.clone(),
                     id: Some(*id),

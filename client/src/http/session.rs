@@ -48,7 +48,8 @@ impl Numbering {
     /// A node has refused a write because of its session.
     pub(super) fn refused(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (state.session, state.refused_until) = (random(), Some(Instant::now() + REFUSED));
+        state.session = random();
+        state.refused_until = Some(Instant::now() + REFUSED);
     }
 }
 

@@ -308,10 +308,14 @@ impl Answer {
             (Server::Node, true) | (Server::Registry, false) => None,
         };
         // The other kind of server has none of the wanted paths, so its 404 says nothing about a key or a member.
-        if let (ErrorCode::NotFound | ErrorCode::MethodNotAllowed, Some(reason)) = (error.code, other) {
+        if let ErrorCode::NotFound | ErrorCode::MethodNotAllowed = error.code
+            && let Some(reason) = other
+        {
             return Lost { unsent: true, reason: reason.to_owned() }.into_error(&self.endpoint, writes);
         }
-        if let Some(oldest) = error.oldest_revision.filter(|_| error.outcome != Some(Outcome::Unknown)) {
+        if let Some(oldest) = error.oldest_revision
+            && error.outcome != Some(Outcome::Unknown)
+        {
             return Error::Compacted { oldest };
         }
         let otherwise = match error.code {

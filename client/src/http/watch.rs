@@ -107,13 +107,17 @@ impl Watch {
     /// Starts with the events of this revision. To follow a read without a gap, pass the revision after the read's.
     /// The watch fails if the store has not reached the revision before it.
     pub fn from(mut self, revision: u64) -> Self {
-        self.source.iter_mut().for_each(|source| source.from = Some(revision));
+        if let Some(source) = &mut self.source {
+            source.from = Some(revision);
+        }
         self
     }
 
     /// Includes the key as it was before each change.
     pub fn previous(mut self) -> Self {
-        self.source.iter_mut().for_each(|source| source.previous = true);
+        if let Some(source) = &mut self.source {
+            source.previous = true;
+        }
         self
     }
 
@@ -259,10 +263,13 @@ impl Source {
             _ => None,
         };
         // Progress alone does not end a revision of which some events were yielded.
-        if let Some(id) = id.filter(|_| connection.received == self.yielded) {
+        if let Some(id) = id
+            && connection.received == self.yielded
+        {
             self.from = Some(id.saturating_add(1));
             if field(b"event: ") != Some(b"progress") {
-                (self.yielded, connection.received) = (0, 0);
+                self.yielded = 0;
+                connection.received = 0;
             }
         }
         Ok(Ok((event, id)))

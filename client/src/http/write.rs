@@ -62,7 +62,9 @@ impl Write {
 
     pub(super) fn header(&mut self, name: HeaderName, value: String) {
         match HeaderValue::try_from(value) {
-            Ok(value) => drop(self.headers.insert(name, value)),
+            Ok(value) => {
+                self.headers.insert(name, value);
+            }
             Err(_) => self.target = Err(Error::Invalid(format!("the {name} has characters that a header cannot hold"))),
         }
     }

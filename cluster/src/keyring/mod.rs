@@ -185,7 +185,9 @@ impl Keyring {
             }
             Change::Remove(name) => match place(*name) {
                 Some(0) => return Err(ChangeError::InUse(*name)),
-                Some(at) => drop(entries.remove(at)),
+                Some(at) => {
+                    entries.remove(at);
+                }
                 None => {}
             },
         }

@@ -86,8 +86,8 @@ struct Handshake {
 impl Handshakes {
     /// Takes `factor` times as many connections as the limits say.
     pub(super) fn new(limits: &Limits, factor: usize) -> Self {
-        let limit = |places: usize| places.saturating_mul(factor);
-        let (limit, limit_per_address) = (limit(limits.handshakes), limit(limits.handshakes_per_address));
+        let limit = limits.handshakes.saturating_mul(factor);
+        let limit_per_address = limits.handshakes_per_address.saturating_mul(factor);
         Self { limit, limit_per_address, waiting: Mutex::default() }
     }
 

@@ -406,7 +406,8 @@ impl Opener {
             }
             if self.from > 0 {
                 self.inbox.copy_within(self.from..self.to, 0);
-                (self.from, self.to) = (0, self.to - self.from);
+                self.to -= self.from;
+                self.from = 0;
             }
             let mut arriving = ReadBuf::new(&mut self.inbox[self.to..]);
             ready!(Pin::new(&mut *tcp).poll_read(context, &mut arriving))?;

@@ -34,7 +34,8 @@ impl Latency {
             Self::Uniform(least, most) => Duration::from_nanos(rng.random_range(nanos(least)..nanos(most))),
             Self::LogNormal { median, sigma } => {
                 // The Box-Muller transform. The first number is never 0.
-                let (a, b): (f64, f64) = (1.0 - rng.random::<f64>(), rng.random());
+                let a = 1.0 - rng.random::<f64>();
+                let b: f64 = rng.random();
                 let normal = (-2.0 * a.ln()).sqrt() * (std::f64::consts::TAU * b).cos();
                 // Bounded, so that no packet takes for ever.
                 median.mul_f64((sigma * normal).exp().min(1_000.0))

@@ -61,12 +61,15 @@ impl Comparison {
     fn note_equal(&mut self, now: Mono, settled: Duration) {
         self.last_equal = Some(now);
         if self.different_since.is_none_or(|since| now.saturating_since(since) > settled) {
-            (self.different_since, self.first_different) = (None, None);
+            self.different_since = None;
+            self.first_different = None;
         }
     }
 
     const fn note_exchange(&mut self, next: Mono) {
-        (self.different_since, self.first_different, self.next_exchange) = (None, None, next);
+        self.different_since = None;
+        self.first_different = None;
+        self.next_exchange = next;
     }
 }
 
@@ -125,7 +128,9 @@ impl Swim {
         let max = (MAX_HASHES * count / self.table.len().max(1)).max(1);
         let different = ours.iter().zip(theirs).enumerate().filter(|(_, (ours, theirs))| ours != theirs);
         let mut rows: Vec<Option<Vec<(Uuid, u64)>>> = vec![None; count];
-        different.take(max).for_each(|(bucket, _)| rows[bucket] = Some(Vec::new()));
+        for (bucket, _) in different.take(max) {
+            rows[bucket] = Some(Vec::new());
+        }
         if rows.iter().all(Option::is_none) {
             let frame = self.frame([Message::Sync { answer_wanted: false }], &[]);
             return self.send_frame(stream, frame, true);

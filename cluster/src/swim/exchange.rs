@@ -216,7 +216,9 @@ impl Swim {
     /// A frame with these messages and a page of encoded statements.
     pub(super) fn frame(&self, messages: impl IntoIterator<Item = Message>, page: &[u8]) -> Bytes {
         let mut out = head(self.cluster, self.identity.id);
-        messages.into_iter().for_each(|message| message.encode_into(&mut out));
+        for message in messages {
+            message.encode_into(&mut out);
+        }
         out.extend_from_slice(page);
         out.into()
     }
@@ -301,7 +303,9 @@ impl Swim {
     /// that does not belong here.
     fn answer_frame(&mut self, now: Now, stream: StreamId, envelope: &Envelope) -> Option<Then> {
         let first = envelope.messages.first()?;
-        if let (StreamId::Accepted(_), Message::Ping { seq, target }) = (stream, first) {
+        if let StreamId::Accepted(_) = stream
+            && let Message::Ping { seq, target } = first
+        {
             self.handle_stream_ping(stream, *seq, *target);
             return Some(Then::Skip);
         }

@@ -126,7 +126,7 @@ impl Swim {
             match message {
                 Message::Ping { seq, target } => self.handle_ping(now, sender, from, seq, target),
                 Message::PingReq { seq, target, address } => {
-                    self.handle_ping_req(now, sender, from, (seq, target, address));
+                    self.handle_ping_req(now, sender, from, seq, target, address);
                 }
                 Message::Ack { seq, subject } => {
                     self.handle_ack(now, sender, seq, subject);
@@ -142,7 +142,7 @@ impl Swim {
                 }
                 Message::Broadcast { .. } | Message::Direct { .. } if !fresh => self.stats.replayed += 1,
                 Message::Broadcast { origin, boot, seq, payload } => {
-                    self.handle_broadcast(now, (origin, boot, seq), payload);
+                    self.handle_broadcast(now, origin, boot, seq, payload);
                 }
                 Message::Direct { to, payload } => {
                     if to == self.identity.id {
@@ -241,20 +241,20 @@ impl Swim {
         self.refuse_if_leaving()?;
         let seq = self.next_broadcast;
         self.next_broadcast += 1;
-        self.queue_broadcast(now, (self.identity.id, self.identity.boot, seq), payload);
+        self.queue_broadcast(now, self.identity.id, self.identity.boot, seq, payload);
         Ok(())
     }
 
     /// Delivers another member's broadcast and passes it on, unless it arrived before.
-    fn handle_broadcast(&mut self, now: Now, (origin, boot, seq): (Uuid, u64, u64), payload: Bytes) {
+    fn handle_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
         if origin == self.identity.id || !self.seen.insert(origin, boot, seq) {
             return;
         }
-        self.queue_broadcast(now, (origin, boot, seq), payload.clone());
+        self.queue_broadcast(now, origin, boot, seq, payload.clone());
         self.event(Event::Broadcast { from: origin, payload });
     }
 
-    fn queue_broadcast(&mut self, now: Now, (origin, boot, seq): (Uuid, u64, u64), payload: Bytes) {
+    fn queue_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
         let bytes = Message::Broadcast { origin, boot, seq, payload }.encode();
         self.stats.broadcasts_dropped += self.dissemination.broadcast((origin, boot, seq), bytes, now.mono);
     }

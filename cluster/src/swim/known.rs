@@ -27,7 +27,9 @@ impl KnownMembers {
         let mut roster = Roster::default();
         // Each member shuffles the roster while it probes, so the order here does not matter.
         let mut rng = rand::SeedableRng::seed_from_u64(0);
-        table.iter().filter_map(|(id, _)| table.slot(&id)).for_each(|slot| roster.insert(slot, &mut rng));
+        for slot in table.iter().filter_map(|(id, _)| table.slot(&id)) {
+            roster.insert(slot, &mut rng);
+        }
         Self { table, roster }
     }
 }
@@ -62,7 +64,8 @@ impl Swim {
     ) -> Result<Self, ConfigError> {
         let mut swim = Self::build(config, identity, seed, now)?;
         let KnownMembers { table, roster } = members.clone();
-        (swim.table, swim.roster) = (table, roster);
+        swim.table = table;
+        swim.roster = roster;
         let own = swim
             .table
             .slot(&swim.identity.id)

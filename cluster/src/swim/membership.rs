@@ -125,7 +125,8 @@ impl Swim {
     /// Reports a duplicate when an earlier boot number returns with a newer stamp. A restart draws a new boot number,
     /// so two processes must be running.
     fn note_boot(&mut self, now: Mono, id: Uuid, before: Option<&Incarnation>, after: Option<&Incarnation>) {
-        let (Some(before), Some(after)) = (before, after) else { return };
+        let Some(before) = before else { return };
+        let Some(after) = after else { return };
         if before.boot == after.boot {
             return;
         }
@@ -314,7 +315,9 @@ impl Swim {
                 no_longer_sent.push(*id);
             }
         }
-        no_longer_sent.into_iter().for_each(|id| self.table.exclude_tombstone(id));
+        for id in no_longer_sent {
+            self.table.exclude_tombstone(id);
+        }
         for id in expired {
             let Some(row) = self.table.get(&id) else { continue };
             if row.standing_removal().is_none() {

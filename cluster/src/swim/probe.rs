@@ -187,7 +187,8 @@ impl Swim {
         }
         let stream = self.parameters.stream_probes.then(|| self.probe_by_stream(seq, target, address));
         if let Some(probe) = self.probes.find(seq, target) {
-            (probe.relays, probe.stream) = (relays, stream);
+            probe.relays = relays;
+            probe.stream = stream;
         }
     }
 

@@ -49,7 +49,9 @@ impl Swim {
         now: Now,
         asker: Uuid,
         asker_address: SocketAddr,
-        (asker_seq, target, address): (u32, Uuid, SocketAddr),
+        asker_seq: u32,
+        target: Uuid,
+        address: SocketAddr,
     ) {
         if self.own.incarnation.is_none() {
             return;

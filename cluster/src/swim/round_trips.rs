@@ -123,7 +123,9 @@ impl Overall {
         *count = count.saturating_add(1);
         self.total += 1;
         if self.total >= FADE_AT {
-            self.counts.iter_mut().for_each(|count| *count /= 2);
+            for count in &mut self.counts {
+                *count /= 2;
+            }
             self.total = self.counts.iter().map(|count| u32::from(*count)).sum();
         }
     }

@@ -108,7 +108,8 @@ impl Updates {
         if self.numbers.is_empty() {
             self.queue.clear();
             if self.numbers.capacity() > KEPT {
-                (self.numbers, self.queue) = (HashMap::default(), BinaryHeap::new());
+                self.numbers = HashMap::default();
+                self.queue = BinaryHeap::new();
             }
         }
     }

@@ -151,14 +151,21 @@ pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()
 
 /// Adds the result of a call to its trailers, or to the headers of a response without messages.
 pub fn write_status(result: &Result<(), Status>, into: &mut HeaderMap) {
-    let Err(Status { code, message }) = result else { return drop(into.insert(STATUS, HeaderValue::from_static("0"))) };
+    let Err(Status { code, message }) = result else {
+        into.insert(STATUS, HeaderValue::from_static("0"));
+        return;
+    };
     into.insert(STATUS, (*code as u16).into());
-    into.extend(utf8_percent_encode(message, ESCAPED).to_string().try_into().ok().map(|text| (MESSAGE, text)));
+    let escaped = utf8_percent_encode(message, ESCAPED).to_string();
+    if let Ok(text) = HeaderValue::try_from(escaped) {
+        into.insert(MESSAGE, text);
+    }
 }
 
 /// The inverse of [`write_status`]; `None` if the headers have no status.
 pub fn read_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
-    let code = Code::ALL.get(headers.get(STATUS)?.to_str().ok()?.parse::<usize>().ok()?).unwrap_or(&Code::Unknown);
+    let number = headers.get(STATUS)?.to_str().ok()?.parse::<usize>().ok()?;
+    let code = Code::ALL.get(number).unwrap_or(&Code::Unknown);
     let message = headers.get(MESSAGE).map(|text| percent_decode(text.as_bytes()).decode_utf8_lossy().into_owned());
     Some(if *code == Code::Ok { Ok(()) } else { Err(Status::new(*code, message.unwrap_or_default())) })
 }

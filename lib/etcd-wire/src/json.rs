@@ -142,7 +142,9 @@ impl<T: Json> Json for Vec<T> {
 
 impl<T: Json> Json for Option<T> {
     fn write(&self, names: Names, into: &mut Vec<u8>) {
-        self.iter().for_each(|message| message.write(names, into));
+        if let Some(message) = self {
+            message.write(names, into);
+        }
     }
 
     fn read(value: &Value, names: Names) -> Result<Self, String> {

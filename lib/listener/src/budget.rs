@@ -12,9 +12,12 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 
+use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 
 /// The remote address of a connection, by which budgets tell clients apart.
@@ -54,6 +57,28 @@ pub struct Share {
 /// The client has taken its part of a budget. It may try again a little later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoRoom;
+
+/// A stream that holds a guard, such as a [`Share`], until the stream is dropped.
+#[derive(Debug)]
+pub struct Guarded<S, G> {
+    stream: S,
+    _guard: G,
+}
+
+impl<S, G> Guarded<S, G> {
+    /// Ties `guard` to `stream`.
+    pub fn new(stream: S, guard: G) -> Self {
+        Self { stream, _guard: guard }
+    }
+}
+
+impl<S: Stream + Unpin, G: Unpin> Stream for Guarded<S, G> {
+    type Item = S::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        self.stream.poll_next_unpin(cx)
+    }
+}
 
 impl Budget {
     /// A budget of which one address may take `limit`, and all clients together a quarter more.

@@ -56,9 +56,7 @@ pub fn endless(
         head.extensions_mut().insert(Endless { messages, outgoing });
         return Ok(head.body(Body(None)));
     }
-    ROOM.set(ROOM.get().checked_sub(1).ok_or(TooManyStreams)?);
-    let place = Place;
-    let messages = messages.inspect(move |_| _ = &place);
+    let messages = crate::Guarded::new(messages, Place::take()?);
     let has_chunks = request.version() == Version::HTTP_11;
     let messages = match has_chunks {
         true => messages.chain(stream::iter([Parts::new()])).map(chunk).boxed_local(),
@@ -116,6 +114,14 @@ pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }:
 
 /// A share of [`ROOM`].
 struct Place;
+
+impl Place {
+    fn take() -> Result<Self, TooManyStreams> {
+        let left = ROOM.get().checked_sub(1).ok_or(TooManyStreams)?;
+        ROOM.set(left);
+        Ok(Self)
+    }
+}
 
 impl Drop for Place {
     fn drop(&mut self) {

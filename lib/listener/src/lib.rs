@@ -37,7 +37,7 @@ use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
-pub use budget::{Budget, Consumer, NoRoom, Remote, Share};
+pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
 pub use endless::{TooManyStreams, endless};
 pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;
@@ -146,7 +146,8 @@ where
             let site = Rc::clone(&site);
             let limits = limits.clone();
             let places = places.clone();
-            let (stopping, own_stopping) = (stopping.clone(), stopping.clone());
+            let own_stopping = stopping.clone();
+            let stopping = stopping.clone();
             let http = HttpService::build()
                 .keep_alive(KeepAlive::Timeout(limits.keep_alive))
                 .client_request_timeout(limits.head)

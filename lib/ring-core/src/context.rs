@@ -48,7 +48,7 @@ impl VersionVector {
         if checksum(key, content) != *sum {
             return Err(ContextError);
         }
-        let (Some(&FORMAT), pairs) = (content.first(), content.get(1..).unwrap_or_default()) else {
+        let Some((&FORMAT, pairs)) = content.split_first() else {
             return Err(ContextError);
         };
         let (pairs, []) = pairs.as_chunks::<PAIR>() else { return Err(ContextError) };

@@ -187,7 +187,8 @@ impl Operation {
     /// not begun to store. The request then has to be sent again, because votes count in one epoch only.
     pub fn restart(&mut self, slot: Slot) -> bool {
         let Phase::Store(_) = self.phase else { return false };
-        (self.slot, self.has_ended) = (slot, false);
+        self.slot = slot;
+        self.has_ended = false;
         self.begin(self.phase.clone());
         self.advance();
         true
@@ -288,7 +289,8 @@ impl Operation {
         self.owners.rotate_left(readers.iter().position(|node| node == me).unwrap_or_default());
         self.owners.sort_by_key(|(node, _)| (node != me, away.contains(node)));
         self.outputs.clear();
-        (self.phase, self.round) = (phase, self.round + 1);
+        self.phase = phase;
+        self.round += 1;
         match self.phase {
             Phase::Read => self.ask(self.consistency.needed(readers.len()), Output::Read),
             Phase::Vote => self.ask(1, Output::Vote),
@@ -390,7 +392,9 @@ impl Operation {
     fn accept(&mut self, record: Arc<Record>) {
         self.phase = Phase::Store(record);
         let lacking = self.owners.iter_mut().filter(|(_, progress)| progress.recall().is_some());
-        lacking.for_each(|(_, progress)| *progress = Progress::Unasked);
+        for (_, progress) in lacking {
+            *progress = Progress::Unasked;
+        }
     }
 
     /// Stores what is known at the owners that lack some of it.
@@ -403,7 +407,8 @@ impl Operation {
             *progress = if has_it { Progress::Replied(Reply::Stored) } else { Progress::Unasked };
         }
         self.outputs.clear();
-        (self.phase, self.round) = (Phase::Store(record.clone()), self.round + 1);
+        self.phase = Phase::Store(record.clone());
+        self.round += 1;
         self.after_store(record);
     }
 

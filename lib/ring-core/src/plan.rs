@@ -253,7 +253,9 @@ fn changed_slots(layout: &Layout, reports: &BTreeMap<NodeNumber, Report>) -> Vec
     let target = layout.target();
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
     for slot in layout.slots.iter().filter(|slot| slot.next.is_some()) {
-        slot.holders().into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
+        for node in slot.holders() {
+            *busy.entry(node).or_default() += 1;
+        }
     }
     let mut changed = Vec::new();
     for (at, (slot, wanted)) in layout.slots.iter().zip(target).enumerate() {
@@ -279,7 +281,9 @@ fn begun(slot: &Slot, wanted: Vec<NodeNumber>, busy: &mut BTreeMap<NodeNumber, u
     if moving.iter().any(|node| busy.get(node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
         return None;
     }
-    next.holders().into_iter().for_each(|node| *busy.entry(node).or_default() += 1);
+    for node in next.holders() {
+        *busy.entry(node).or_default() += 1;
+    }
     Some(next)
 }
 

@@ -98,7 +98,8 @@ impl Recent {
         if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= MAX_WRITES {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
-            (self.since, self.newer_since) = (self.newer_since, now);
+            self.since = self.newer_since;
+            self.newer_since = now;
         }
     }
 }

@@ -59,7 +59,8 @@ pub(super) async fn record(app: Weak<AppState>) {
         let revision = app.keyspace.revision();
         if let Some((then, before)) = last.replace((now, revision)) {
             let rate = |count: f64| (10.0 * count / (now - then).as_secs_f64()).round() / 10.0;
-            let ((reads, read_ms), (_, write_ms)) = (app.activity.reads.take(), app.activity.writes.take());
+            let (reads, read_ms) = app.activity.reads.take();
+            let (_, write_ms) = app.activity.writes.take();
             let writes = rate(revision.saturating_sub(before) as f64);
             let sample = ActivitySample { writes, reads: rate(reads), write_ms, read_ms, lag: app.admin.lag() };
             let mut samples = app.activity.samples.lock();

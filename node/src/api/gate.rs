@@ -105,20 +105,25 @@ impl Caller {
         what: impl Display,
         change: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let mut line =
-            AuditLine(format!("{self} asked to {what}"), "the client left, and the outcome is unknown".to_owned());
+        let mut line = AuditLine {
+            request: format!("{self} asked to {what}"),
+            result: "the client left, and the outcome is unknown".to_owned(),
+        };
         let result = change.await;
-        line.1 = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
+        line.result = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
         result
     }
 }
 
 /// A request and its result. It is logged when it is dropped, so a client cannot avoid that by leaving.
-struct AuditLine(String, String);
+struct AuditLine {
+    request: String,
+    result: String,
+}
 
 impl Drop for AuditLine {
     fn drop(&mut self) {
-        log::info!("audit: {}: {}", self.0, self.1);
+        log::info!("audit: {}: {}", self.request, self.result);
     }
 }
 
@@ -162,7 +167,9 @@ impl Gate {
             Some(login) => Some(login),
             None => Box::pin(self.check(address, proof)).await?,
         };
-        if let (Some(_), Some(peer)) = (&login, peer) {
+        if login.is_some()
+            && let Some(peer) = peer
+        {
             peer.trust();
         }
         let author = login.as_ref().map_or(Author::Unproven, Login::author);
@@ -216,7 +223,9 @@ impl Gate {
     }
 
     fn counted(&self, login: Option<Login>) -> Option<Login> {
-        self.failures.fetch_add(login.is_none().into(), Ordering::Relaxed);
+        if login.is_none() {
+            self.failures.fetch_add(1, Ordering::Relaxed);
+        }
         login
     }
 
@@ -323,8 +332,10 @@ fn needs_root(name: &str) -> Denial {
 }
 
 fn permitted(users: &Users, name: &str, wanted: Permission) -> Result<(), Denial> {
-    let denial = || Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_json().to_string()));
-    users.allows(name, &wanted).then_some(()).ok_or_else(denial)
+    if users.allows(name, &wanted) {
+        return Ok(());
+    }
+    Err(Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_json().to_string())))
 }
 
 /// The denial names no key, because the author may not know the keys of the lease.

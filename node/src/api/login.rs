@@ -98,8 +98,10 @@ impl Logins {
         let key = hmac::sign(&self.pepper, proof);
         let now = Instant::now();
         let mut remembered = self.remembered.lock();
-        let (login, end) =
-            remembered.get_mut(key.as_ref()).filter(|(login, end)| now < *end && login.is_current(users))?;
+        let (login, end) = remembered.get_mut(key.as_ref())?;
+        if now >= *end || !login.is_current(users) {
+            return None;
+        }
         *end = now + REMEMBERED;
         Some(login.clone())
     }
@@ -114,17 +116,24 @@ impl Logins {
         let mut remembered = self.remembered.lock();
         let now = Instant::now();
         if remembered.len() >= MAX_REMEMBERED {
-            // This keeps those that were used in the last minute, up to half of the room.
-            let mut room = 0..MAX_REMEMBERED / 2;
-            remembered.retain(|_, (_, end)| now + REMEMBERED < *end + Duration::from_secs(60) && room.next().is_some());
+            // Keep the logins that were used in the last minute, up to half of the room.
+            let mut kept = 0;
+            remembered.retain(|_, (_, end)| {
+                let is_recent = now + REMEMBERED < *end + Duration::from_secs(60);
+                if !is_recent || kept == MAX_REMEMBERED / 2 {
+                    return false;
+                }
+                kept += 1;
+                true
+            });
         }
         remembered.insert(hmac::sign(&self.pepper, proof).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
     }
 
     /// The user of a valid token, which may follow `Bearer`.
     pub(super) fn check_token(&self, proof: &[u8], users: &Users) -> Option<Login> {
-        let (claim, signature) =
-            str::from_utf8(after_scheme(proof, "Bearer ").unwrap_or(proof)).ok()?.split_once('.')?;
+        let token = after_scheme(proof, "Bearer ").unwrap_or(proof);
+        let (claim, signature) = str::from_utf8(token).ok()?.split_once('.')?;
         let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         let (end, name) = claim.split_first_chunk()?;
@@ -132,12 +141,13 @@ impl Logins {
         let name = str::from_utf8(name).ok()?;
         let signer = users.users.get(name)?.secrets.signer;
         hmac::verify(&hmac::Key::new(HMAC_SHA256, &signer), &claim, &signature).ok()?;
-        let login = (world::wall_clock().as_secs() <= end >> 1).then(|| Login {
-            name: name.into(),
-            signer,
-            has_password: false,
-        })?;
-        if end & 1 == 1 {
+        let expires = end >> 1;
+        let slides = end & 1 == 1;
+        if world::wall_clock().as_secs() > expires {
+            return None;
+        }
+        let login = Login { name: name.into(), signer, has_password: false };
+        if slides {
             self.remember(proof, &login);
         }
         Some(login)
@@ -173,7 +183,10 @@ impl Logins {
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
                 // This takes as long, so the time does not tell which users exist.
-                None => bcrypt::hash(&password, COST).is_ok_and(|_| false),
+                None => {
+                    let _: Result<_, _> = bcrypt::hash(&password, COST);
+                    false
+                }
             };
             (is_right && password.len() <= MAX_PASSWORD, turn)
         };
@@ -183,7 +196,9 @@ impl Logins {
             signer: secrets.signer,
             has_password: true,
         });
-        login.iter().for_each(|login| self.remember(proof.as_bytes(), login));
+        if let Some(login) = &login {
+            self.remember(proof.as_bytes(), login);
+        }
         Ok(login)
     }
 

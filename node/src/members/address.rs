@@ -155,7 +155,9 @@ async fn look(
                 Some(host) if !host.is_loopback() && !route::is_own(target.ip()) => {
                     return Ok(Place { host, home: before.home.or(Some(host)) });
                 }
-                Some(host) => drop(guess.get_or_insert(host)),
+                Some(host) => {
+                    guess.get_or_insert(host);
+                }
                 None => {}
             }
         }

@@ -184,7 +184,10 @@ impl Identity {
 
     /// Keeps the ports of this start.
     pub fn keep_ports(&mut self, http: u16, peer: u16) -> Result<(), IdentityError> {
-        self.change(|content| (content.http_port, content.peer_port) = (Some(http), Some(peer)))
+        self.change(|content| {
+            content.http_port = Some(http);
+            content.peer_port = Some(peer);
+        })
     }
 
     /// The last address of this node.
@@ -221,7 +224,10 @@ impl Identity {
     /// peers, because they belong to the old cluster.
     pub fn begin_anew(&mut self, id: Uuid) -> Result<(), IdentityError> {
         self.change(|content| {
-            (content.id, content.founding, content.supports, content.left) = (id, None, None, false);
+            content.id = id;
+            content.founding = None;
+            content.supports = None;
+            content.left = false;
             content.peers.clear();
         })
     }

@@ -149,19 +149,29 @@ impl Users {
             Enable(true) if !self.is_root(ROOT) => return Err(UserError::NoRootRole),
             Enable(enabled) => self.enabled = enabled,
             AddUser(name, _) if self.users.contains_key(&name) => return Err(UserError::UserExists),
-            AddUser(name, secrets) => drop(self.users.insert(name, User { secrets, roles: BTreeSet::new() })),
-            DeleteUser(name) => drop(self.users.remove(&name).ok_or(UserError::NoUser)?),
+            AddUser(name, secrets) => {
+                self.users.insert(name, User { secrets, roles: BTreeSet::new() });
+            }
+            DeleteUser(name) => {
+                self.users.remove(&name).ok_or(UserError::NoUser)?;
+            }
             SetPassword(name, secrets) => self.user(&name)?.secrets = secrets,
             GrantRole(user, role) => {
                 let exists = role == ROOT || self.roles.contains_key(&role);
                 self.user(&user)?.roles.insert(exists.then_some(role).ok_or(UserError::NoRole)?);
             }
-            RevokeRole(user, role) => drop(self.user(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?),
+            RevokeRole(user, role) => {
+                self.user(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?;
+            }
             AddRole(name) if self.roles.contains_key(&name) => return Err(UserError::RoleExists),
-            AddRole(name) => drop(self.roles.insert(name, Vec::new())),
+            AddRole(name) => {
+                self.roles.insert(name, Vec::new());
+            }
             DeleteRole(name) => {
                 self.roles.remove(&name).ok_or(UserError::NoRole)?;
-                self.users.values_mut().for_each(|user| user.roles.retain(|role| *role != name));
+                for user in self.users.values_mut() {
+                    user.roles.retain(|role| *role != name);
+                }
             }
             Allow(_, Permission { keys, .. }) if Span::of(&keys).is_empty() => return Err(UserError::NoKeys),
             Allow(role, permission) => {
@@ -235,7 +245,9 @@ impl Secrets {
     /// With this hash, and a new secret from the system's random numbers.
     pub fn new(hash: Option<String>) -> Self {
         let mut signer = [0; 32];
-        signer.chunks_mut(16).for_each(|half| half.copy_from_slice(uuid::Uuid::new_v4().as_bytes()));
+        for half in signer.chunks_mut(16) {
+            half.copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+        }
         Self { hash, signer }
     }
 }

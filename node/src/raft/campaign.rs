@@ -210,7 +210,9 @@ impl Known {
         let (old_leader, old_term) = std::mem::replace(&mut self.leadership, (leader, term));
         // A heartbeat does not wake this driver. So the core learns of it late, but with its true time.
         let heard = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard);
-        if let (Some(at), Some(leader)) = (heard, old_leader) {
+        if let Some(at) = heard
+            && let Some(leader) = old_leader
+        {
             self.heard = heard;
             let at = Mono::new(now.since_origin().saturating_sub(at.elapsed()));
             election.handle(at, Input::LeaderHeard { leader, term: old_term });
@@ -226,7 +228,9 @@ impl Known {
             election.handle(now, Input::SteppedDown);
         }
         // The heartbeat may have come from the new leader.
-        if let (Some(_), Some(leader)) = (heard, leader) {
+        if heard.is_some()
+            && let Some(leader) = leader
+        {
             self.heard = heard;
             election.handle(now, Input::LeaderHeard { leader, term });
         }

@@ -93,7 +93,8 @@ pub(super) async fn send_heartbeats(view: Arc<ClusterView>, options: Options) {
     let mut leadership = view.leadership();
     let mut sent = Instant::now();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
-        let is_calm = view.all_reached_since(std::mem::replace(&mut sent, Instant::now()));
+        let is_calm = view.all_reached_since(sent);
+        sent = Instant::now();
         if view.raft.trigger().heartbeat().await.is_err() {
             return;
         }

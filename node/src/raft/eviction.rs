@@ -24,10 +24,11 @@ pub(super) async fn run(transfer: Transfer) {
     let mut pause = POLL_INTERVAL;
     loop {
         tokio::select! {
-            () = tokio::time::sleep(std::mem::replace(&mut pause, POLL_INTERVAL)) => {}
+            () = tokio::time::sleep(pause) => {}
             Ok(()) = space.changed() => {}
             Ok(()) = configuration.changed() => {}
         }
+        pause = POLL_INTERVAL;
         let disk = *view.disk.borrow();
         let stalled = disk.stalled();
         if hung != stalled.is_some() {

@@ -90,7 +90,9 @@ impl Majority {
         let mut follow = BTreeSet::from([self.me]);
         while !leader.is_majority(&follow) {
             match answers.next().await {
-                Some((id, true)) => _ = follow.insert(id),
+                Some((id, true)) => {
+                    follow.insert(id);
+                }
                 Some((_, false)) => {}
                 None => return Err(Refusal::NoMajority),
             }

@@ -61,7 +61,8 @@ struct Proof {
 
 impl ReadIndex {
     pub(super) fn start(view: Arc<ClusterView>, peers: Peers, calls: Calls, log: LogStore) -> Self {
-        let ((point, points), (here, asked_here)) = (question(), question());
+        let (point, points) = question();
+        let (here, asked_here) = question();
         let this = Self { point, here: here.clone(), proof: Arc::default() };
         tokio::spawn(confirm(Majority::new(NodeId(view.me()), view.raft.clone(), peers), asked_here));
         tokio::spawn(find(view, calls, log, here, points));

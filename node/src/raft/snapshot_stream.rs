@@ -118,7 +118,9 @@ impl Drop for Shown<'_> {
         let mut progress = self.progress.lock();
         match progress.get_mut(&self.target) {
             Some(sent) if self.installed => sent.percent = None,
-            _ => drop(progress.remove(&self.target)),
+            _ => {
+                progress.remove(&self.target);
+            }
         }
     }
 }

@@ -82,7 +82,9 @@ mod tests {
 
     #[test]
     fn a_returning_leader_counts_from_the_last_applied_stamp() {
-        let (start, (mut one, mut other)) = (Instant::now(), (Stamps::default(), Stamps::default()));
+        let start = Instant::now();
+        let mut one = Stamps::default();
+        let mut other = Stamps::default();
         let first = one.next(start, 1, 0, WALL);
         // There are no writes for an hour, and then another node leads. For that one, no time has passed since the last
         // write.

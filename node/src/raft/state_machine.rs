@@ -90,7 +90,8 @@ impl StateMachine {
     /// An error ends the engine. After a write that found no space, the error is held back until there is space: until
     /// then the node serves reads, and the restart that follows can apply the rest.
     async fn held_back<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        if let (Some(disk), Err(_)) = (&self.disk, &result)
+        if let Some(disk) = &self.disk
+            && result.is_err()
             && self.state.ran_out_of_space()
             && disk.log.measure_disk().space != DiskSpace::Ok
         {

@@ -330,8 +330,9 @@ impl Admin {
         self.keyspace.linearize(deadline).await?;
         let state = self.storage.state().clone();
         let cluster = self.view.cluster_id();
+        let (begin, begun) = oneshot::channel();
         // One piece waits, so the thread reads the disk as fast as the client reads.
-        let ((begin, begun), (pieces, mut written)) = (oneshot::channel(), mpsc::channel(1));
+        let (pieces, mut written) = mpsc::channel(1);
         world::spawn_blocking(move || {
             let reader = state.reader();
             let _turn = turn;

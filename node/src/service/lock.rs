@@ -215,7 +215,8 @@ impl Keyspace {
         let mut queue = Vec::new();
         loop {
             let page = self.list(query.clone(), Freshness::LINEARIZABLE, timeout).await?.data;
-            (query.start_after, query.revision) = (page.next(), Some(page.revision));
+            query.start_after = page.next();
+            query.revision = Some(page.revision);
             // The name counts, not the lease: a holder must not lose its lock unawares because it has put its key anew.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {
                 let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());

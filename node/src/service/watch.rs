@@ -231,15 +231,21 @@ impl Table {
 
     /// Moves the position without a look at the events. The idle watches must read them by themselves.
     fn restart(&mut self, position: Cursor) {
-        self.slots.values_mut().filter(|slot| slot.is_idle).for_each(|slot| slot.wake(self.position));
-        (self.idle, self.recent, self.recent_bytes, self.older) = Default::default();
+        for slot in self.slots.values_mut().filter(|slot| slot.is_idle) {
+            slot.wake(self.position);
+        }
+        self.idle = BTreeMap::new();
+        self.recent = VecDeque::new();
+        self.recent_bytes = 0;
+        self.older = VecDeque::new();
         self.position = position.into();
     }
 
     /// Moves the cursor of a watch. If it `may_idle` and has caught up, the dispatcher takes over.
     fn advance(&mut self, id: u64, next: Bookmark, may_idle: bool) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        (slot.next, slot.is_idle) = (next, may_idle && next.at >= self.position.at);
+        slot.next = next;
+        slot.is_idle = may_idle && next.at >= self.position.at;
         if slot.is_idle {
             let prefix = slot.keys.common_prefix();
             self.idle.entry(prefix.len()).or_default().entry(prefix).or_default().push(id);
@@ -253,11 +259,15 @@ impl Table {
             return Vec::new();
         }
         let mut bytes = 0;
-        let fits = |piece: &&Arc<Piece>| {
+        let mut pieces = Vec::new();
+        for piece in self.recent.range(first..) {
+            if bytes >= BATCH_BYTES {
+                break;
+            }
             bytes += piece.bytes;
-            bytes - piece.bytes < BATCH_BYTES
-        };
-        self.recent.range(first..).take_while(fits).cloned().collect()
+            pieces.push(piece.clone());
+        }
+        pieces
     }
 
     fn older_from(&self, keys: &Keys, next: Cursor) -> Option<Arc<Piece>> {
@@ -272,7 +282,9 @@ impl Slot {
             self.next = position;
         }
         self.is_idle = false;
-        self.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 

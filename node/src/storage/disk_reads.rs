@@ -63,7 +63,8 @@ impl<S: OnDisk> DiskReads<S> {
             let state = self.state.clone();
             let permit = self.scans.clone().acquire_owned().await;
             // The permit returns with the result, so it also bounds the results that wait in memory.
-            Some(world::spawn_blocking(move || (read(&state), permit)).await.ok()?.0)
+            let (result, _permit) = world::spawn_blocking(move || (read(&state), permit)).await.ok()?;
+            Some(result)
         };
         in_time(deadline, read).await
     }
@@ -93,7 +94,9 @@ impl<S: OnDisk> DiskReads<S> {
         };
         world::spawn_blocking(move || {
             let wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
-            wanted.for_each(|(key, answer)| drop(answer.send(self.state.read_key(&key))));
+            for (key, answer) in wanted {
+                let _: Result<_, _> = answer.send(self.state.read_key(&key));
+            }
             drop(permit);
         });
     }

@@ -421,13 +421,14 @@ fn maintain(
     let end = Arc::new(AtomicBool::new(false));
     let ended = end.clone();
     let thread = std::thread::Builder::new().name("state-maintain".to_owned()).spawn(move || {
-        let mut rounds = (0..MEASURES_PER_TIDY).cycle();
+        let mut round = 0;
         while !ended.load(Ordering::SeqCst) {
             state_bytes.store(state.bytes(), Ordering::Relaxed);
             let merge = state.merge_bytes();
             disk.update(|measured| measured.merge = merge);
             let now = disk.state();
-            let tidies = rounds.next() == Some(0);
+            let tidies = round == 0;
+            round = (round + 1) % MEASURES_PER_TIDY;
             if tidies {
                 // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
                 drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));

@@ -203,7 +203,8 @@ impl Report {
     fn other_clusters(&mut self, evidence: &Evidence) {
         let mut told: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for node in &evidence.nodes {
-            let (Ok(status), Some(health)) = (&node.status, &node.health) else { continue };
+            let Ok(status) = &node.status else { continue };
+            let Some(health) = &node.health else { continue };
             let check = health.checks.get("cluster").filter(|check| check.ok);
             if let Some(check) = check.filter(|check| !check.message.starts_with(ONE_CLUSTER)) {
                 told.entry(&check.message).or_default().push(&status.name);
@@ -322,7 +323,8 @@ impl Report {
         for from in here.values() {
             for link in from.network.iter().filter(|link| !link.connected) {
                 // Without an error, the node has not tried to connect.
-                let (Some(to), Some(why)) = (here.get(&link.id), &link.last_error) else { continue };
+                let Some(to) = here.get(&link.id) else { continue };
+                let Some(why) = &link.last_error else { continue };
                 // Nodes open streams only within a cluster. A peer without a leader says itself why it declines.
                 let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
                 if from.cluster_id == to.cluster_id && !is_explained {

@@ -218,7 +218,9 @@ impl Message {
             Self::Statement(Statement::Suspect { id, stamp, by }) => {
                 out.id(*id);
                 out.stamp(*stamp);
-                by.iter().take(MAX_ACCUSERS).for_each(|by| out.id(*by));
+                for by in by.iter().take(MAX_ACCUSERS) {
+                    out.id(*by);
+                }
                 SUSPECT
             }
             Self::Statement(Statement::Removed { id, removal, age_secs }) => {
@@ -253,7 +255,9 @@ impl Message {
                 DIGEST
             }
             Self::Buckets { sums } => {
-                sums.iter().for_each(|sum| out.u64(*sum));
+                for sum in sums.iter() {
+                    out.u64(*sum);
+                }
                 BUCKETS
             }
             Self::Hashes { buckets, bucket, rows } => {
@@ -266,7 +270,9 @@ impl Message {
                 HASHES
             }
             Self::Want { ids } => {
-                ids.iter().for_each(|id| out.id(*id));
+                for id in ids.iter() {
+                    out.id(*id);
+                }
                 WANT
             }
             Self::Sync { answer_wanted } => {

@@ -82,10 +82,14 @@ pub(super) async fn change(call: &Call, method: Method, request: Bytes) -> Resul
         Method::UserAdd => {
             let request: pb::UserAddRequest = codec.decode(request)?;
             let has_password = !request.options.is_some_and(|options| options.no_password);
-            let name = Some(request.name).filter(|name| !name.is_empty()).ok_or(Status::EMPTY_USER)?;
-            let (password, hash) =
-                if has_password { (request.password, request.hashed_password) } else { Default::default() };
-            UserChange::AddUser(name, secrets(call, password, &hash).await?)
+            if request.name.is_empty() {
+                return Err(Status::EMPTY_USER);
+            }
+            let secrets = match has_password {
+                true => secrets(call, request.password, &request.hashed_password).await?,
+                false => Secrets::new(None),
+            };
+            UserChange::AddUser(request.name, secrets)
         }
         Method::UserChangePassword => {
             let request: pb::UserChangePasswordRequest = codec.decode(request)?;
@@ -93,10 +97,12 @@ pub(super) async fn change(call: &Call, method: Method, request: Bytes) -> Resul
         }
         Method::UserDelete => UserChange::DeleteUser(codec.decode::<NameRequest>(request)?.name),
         Method::UserGrantRole => {
-            codec.decode(request).map(|pb::UserGrantRoleRequest { user, role }| UserChange::GrantRole(user, role))?
+            let pb::UserGrantRoleRequest { user, role } = codec.decode(request)?;
+            UserChange::GrantRole(user, role)
         }
         Method::UserRevokeRole => {
-            codec.decode(request).map(|pb::UserRevokeRoleRequest { name, role }| UserChange::RevokeRole(name, role))?
+            let pb::UserRevokeRoleRequest { name, role } = codec.decode(request)?;
+            UserChange::RevokeRole(name, role)
         }
         Method::RoleAdd => match codec.decode::<NameRequest>(request)?.name {
             name if name.is_empty() => return Err(Status::EMPTY_ROLE),

@@ -103,7 +103,13 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
 pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
     let status = call.app.admin.status();
     let size = (status.disk.state_bytes + status.disk.history_bytes).max(1) as i64;
-    let full = status.disk.full.then(|| format!("memberID:{} alarm:NOSPACE ", short(status.id)));
+    let mut errors = Vec::new();
+    if status.leader.is_none() {
+        errors.push(Status::NO_LEADER.message.into());
+    }
+    if status.disk.full {
+        errors.push(format!("memberID:{} alarm:NOSPACE ", short(status.id)));
+    }
     Ok(StatusResponse {
         header: call.now(),
         version: VERSION.to_owned(),
@@ -112,7 +118,7 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
         raft_index: status.committed_index,
         raft_term: status.term,
         raft_applied_index: status.applied_index,
-        errors: status.leader.is_none().then(|| Status::NO_LEADER.message.into()).into_iter().chain(full).collect(),
+        errors,
         db_size_in_use: size,
         is_learner: status.role == Some(Role::Learner),
         storage_version: VERSION.to_owned(),

@@ -84,7 +84,9 @@ impl Codec {
             Self::Json => {
                 let with_commas = events.into_iter().flat_map(|event| [Bytes::from_static(b","), event]);
                 parts.extend(with_commas.skip(usize::from(is_first)));
-                parts.extend(is_last.then_some(Bytes::from_static(b"]}}\n")));
+                if is_last {
+                    parts.push(Bytes::from_static(b"]}}\n"));
+                }
             }
         }
         parts

@@ -28,7 +28,8 @@ pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockRe
 
 /// `Unlock`.
 pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
-    Ok(Done { header: kv::delete(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?.header })
+    let deleted = kv::delete(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
+    Ok(Done { header: deleted.header })
 }
 
 /// `Campaign`.
@@ -47,10 +48,10 @@ pub(super) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Do
         PutRequest { key: leader.key, value: request.value, lease: leader.lease, ..Default::default() }.into()
     };
     let response = as_leader(call, request.leader, put).await?;
-    response
-        .succeeded
-        .then_some(Done { header: response.header })
-        .ok_or(Status::new(Code::Unknown, "election: not leader"))
+    if !response.succeeded {
+        return Err(Status::new(Code::Unknown, "election: not leader"));
+    }
+    Ok(Done { header: response.header })
 }
 
 /// `Resign`.
@@ -62,7 +63,10 @@ pub(super) async fn resign(call: &Call, request: ProclaimRequest) -> Result<Done
 /// `Leader`.
 pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
     let response = first(call, &LockName::of_etcd(&request.name), 0).await?;
-    response.kv.is_some().then_some(response).ok_or(Status::new(Code::Unknown, "election: no leader"))
+    if response.kv.is_none() {
+        return Err(Status::new(Code::Unknown, "election: no leader"));
+    }
+    Ok(response)
 }
 
 /// `Observe`: each leader, and each value that it proclaims.

@@ -57,7 +57,8 @@ async fn serve(
     let mut stream = respond.send_response(response, false)?;
     let mut trailers = HeaderMap::new();
     let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(STALL).await } };
-    grpc::write_status(&send(&mut stream, reply, stalled).await?, &mut trailers);
+    let result = send(&mut stream, reply, stalled).await?;
+    grpc::write_status(&result, &mut trailers);
     Ok(stream.send_trailers(trailers)?)
 }
 
@@ -77,7 +78,10 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
         let mut inbox = Inbox::new(unread.take().ok_or_else(late)?, limit);
         if super::is_client_streaming(method) {
             let client = peer.address;
-            let requests = stream::try_unfold((app.clone(), inbox), move |state| next_request(client, state));
+            let requests = stream::try_unfold((app.clone(), inbox), move |(app, mut inbox)| async move {
+                let request = next_request(&app, client, &mut inbox).await?;
+                Ok(request.map(|request| (request, (app, inbox))))
+            });
             return Ok((Requests::Many(requests.boxed_local()), None));
         }
         let mut share = app.admission.body(peer.address, 0)?;
@@ -89,7 +93,8 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
             }
         };
         let request = timeout(STALL, only).await.map_err(|_| late())??;
-        Ok((Requests::One(request), Some((share, app.admission.request(super::is_health(method))?))))
+        let in_flight = app.admission.request(super::is_health(method))?;
+        Ok((Requests::One(request), Some((share, in_flight))))
     };
     let reply = super::answer(app, head, read).await;
     if let Some(mut body) = unread.filter(|_| super::is_client_streaming(method)) {
@@ -100,22 +105,17 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
 }
 
 /// The next request of a stream. The client may be silent for any time, but not in the middle of a request.
-async fn next_request(
-    client: Remote,
-    (app, mut inbox): (Arc<AppState>, Inbox),
-) -> Result<Option<(Bytes, (Arc<AppState>, Inbox))>, Status> {
+async fn next_request(app: &AppState, client: Remote, inbox: &mut Inbox) -> Result<Option<Bytes>, Status> {
     let mut share = app.admission.body(client, 0)?;
     share.grow(inbox.pending()).map_err(|_| Status::OVERLOADED)?;
-    let request = loop {
+    loop {
         let has_begun = inbox.pending() > 0;
         match timeout(STALL, inbox.next(|bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED))).await {
-            Ok(request) => break request?,
+            Ok(request) => return request,
             Err(_) if has_begun => return Err(late()),
             Err(_) => {}
         }
-    };
-    drop(share);
-    Ok(request.map(|request| (request, (app, inbox))))
+    }
 }
 
 fn late() -> Status {

@@ -37,12 +37,17 @@ enum Read {
     Txn(Reads),
 }
 
+/// A step of the transaction returns keys, so the response needs a [`Reader`].
+struct NeedsReader;
+
 /// `Put`.
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let lease = lease::id(request.lease);
     let result = store(call, request).await;
     // Outside a transaction, etcd reports a missing lease before a missing key.
-    if let Some(lease) = lease.filter(|_| result.as_ref().err() == Some(&Status::NO_KEY)) {
+    if let Some(lease) = lease
+        && result.as_ref().err() == Some(&Status::NO_KEY)
+    {
         Box::pin(call.app.keyspace.lease(lease, None, 0, call.timeout)).await?;
     }
     result
@@ -59,7 +64,9 @@ async fn store(call: &Call, request: PutRequest) -> Result<PutResponse, Status> 
 
 /// `DeleteRange`.
 pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-    if let (Keys::One(key), false) = (keys(&request.key, &request.range_end)?, request.prev_kv) {
+    if let Keys::One(key) = keys(&request.key, &request.range_end)?
+        && !request.prev_kv
+    {
         let written = write(call, Operation::Delete(key, Condition::Always)).await?;
         return Ok(DeleteRangeResponse {
             header: call.header(written.revision),
@@ -108,7 +115,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.allow_read(&call.caller, keys));
     allow_reads()?;
     let (response, revision) = if txn.only_reads() {
-        let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, Some(reader));
+        let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, reader);
         let reading = Box::pin(keyspace.read(None, call.freshness(!linearizable), call.timeout, read)).await?;
         call.app.gate.allow_operation(&call.caller, &operation)?;
         (reading.data, reading.revision)
@@ -118,10 +125,10 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         let ran = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
         let revision = ran.revision;
         // Most transactions read nothing in the branch that they take, and need no thread.
-        match reads.respond(&txn, &ran, None) {
+        match reads.respond_without_reading(&txn, &ran) {
             Ok(response) => (response, revision),
-            Err(_) => {
-                let read = move |reader: &Reader| reads.respond(&txn, &ran, Some(reader));
+            Err(NeedsReader) => {
+                let read = move |reader: &Reader| reads.respond(&txn, &ran, reader);
                 let response = Box::pin(keyspace.read_results(revision, deadline, read)).await?;
                 // The log does not say which previous values the client wants, so the replicas have not checked them.
                 allow_reads()
@@ -145,15 +152,16 @@ fn translate(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Re
     let largest = compares.len().max(success.len()).max(failure.len());
     let room = limits.txn_operations.checked_sub(largest).ok_or(Status::TOO_MANY_OPERATIONS)?;
     let limits = WriteLimits { txn_operations: room, ..limits };
-    left.set(
-        left.get().checked_sub(compares.len() + success.len() + failure.len()).ok_or(Status::TOO_MANY_OPERATIONS)?,
-    );
+    let count = compares.len() + success.len() + failure.len();
+    let remaining = left.get().checked_sub(count).ok_or(Status::TOO_MANY_OPERATIONS)?;
+    left.set(remaining);
     let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
     let branch = |operations: Vec<RequestOp>| {
         operations.into_iter().map(|op| step(op, limits, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
     };
-    let ((then, first), (otherwise, second)) = (branch(success)?, branch(failure)?);
-    Ok((Txn { compares, then, otherwise }, Reads { branches: [first, second] }))
+    let (then, then_reads) = branch(success)?;
+    let (otherwise, otherwise_reads) = branch(failure)?;
+    Ok((Txn { compares, then, otherwise }, Reads { branches: [then_reads, otherwise_reads] }))
 }
 
 fn step(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result<(Step, Read), Status> {
@@ -240,23 +248,34 @@ impl Reads {
         keys
     }
 
-    /// The response without its header. Without a reader, it fails if it needs one.
-    fn respond(&self, txn: &Txn, ran: &TxnOutcome, reader: Option<&Reader>) -> Result<TxnResponse, ReadError> {
+    /// The response without its header.
+    fn respond(&self, txn: &Txn, ran: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
+        let mut room = MAX_AT_ONCE;
+        self.respond_with(txn, ran, |query, steps, at| query.whole(&reader.before_step(ran, steps, at)?, &mut room))
+    }
+
+    /// The response without its header, if no step that ran returns keys.
+    fn respond_without_reading(&self, txn: &Txn, ran: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
+        self.respond_with(txn, ran, |_, _, _| Err(NeedsReader))
+    }
+
+    /// Builds a response. `read` gets the query of a step, all steps that ran, and the index of that step.
+    fn respond_with<E>(
+        &self,
+        txn: &Txn,
+        ran: &TxnOutcome,
+        mut read: impl FnMut(&Query, &[&Step], usize) -> Result<pb::RangeResponse, E>,
+    ) -> Result<TxnResponse, E> {
         let steps = txn.steps(&ran.path);
         let mut at = 0;
-        let mut room = MAX_AT_ONCE;
         let before = ran.revision - u64::from(ran.changes(&steps));
         self.walk(&mut ran.path.iter(), &mut |query| {
             let step = steps[at];
             let existed = ran.existed[at];
-            let mut read = |query: &Query| {
-                query.whole(&reader.ok_or(ReadError::Overloaded)?.before_step(ran, &steps, at)?, &mut room)
+            let mut range = match query {
+                Some(query) if existed > 0 || matches!(step, Step::Read(_)) => read(query, &steps, at)?,
+                _ => pb::RangeResponse::default(),
             };
-            let mut range = query
-                .filter(|_| existed > 0 || matches!(step, Step::Read(_)))
-                .map(&mut read)
-                .transpose()?
-                .unwrap_or_default();
             at += 1;
             // Each result has the revision of the store after its step.
             let header =
@@ -275,11 +294,11 @@ impl Reads {
     }
 
     /// Follows a path, and has `step` make the result of each put, delete and range.
-    fn walk(
+    fn walk<E>(
         &self,
         path: &mut std::slice::Iter<'_, bool>,
-        step: &mut impl FnMut(Option<&Query>) -> Result<ResponseOp, ReadError>,
-    ) -> Result<TxnResponse, ReadError> {
+        step: &mut impl FnMut(Option<&Query>) -> Result<ResponseOp, E>,
+    ) -> Result<TxnResponse, E> {
         let succeeded = path.next() == Some(&true);
         let responses = self.branches[usize::from(!succeeded)].iter().map(|read| match read {
             Read::Step(query) => step(query.as_deref()),

@@ -28,7 +28,10 @@ pub(super) fn id(number: i64) -> Option<LeaseId> {
 
 /// `LeaseGrant`.
 pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
-    let ttl = Some(request.ttl.max(MIN_TTL)).filter(|ttl| *ttl <= MAX_TTL).ok_or(Status::TTL_TOO_LARGE)?;
+    let ttl = request.ttl.max(MIN_TTL);
+    if ttl > MAX_TTL {
+        return Err(Status::TTL_TOO_LARGE);
+    }
     let granted = call
         .app
         .keyspace
@@ -50,7 +53,8 @@ pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
         let call = own.clone();
         // In a task of its own, because this stream is not polled while its client does not read.
         let renewal = Box::pin(async move {
-            let (request, header): (Lease, _) = (call.codec.decode(request?)?, call.now());
+            let request: Lease = call.codec.decode(request?)?;
+            let header = call.now();
             let _share = call.app.admission.request(false)?;
             let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
@@ -70,8 +74,8 @@ pub(super) async fn time_to_live(
     let ended =
         || LeaseTimeToLiveResponse { header: call.now(), id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
     let Some(id) = id(request.id) else { return Ok(ended()) };
-    let found =
-        unless_ended(call.app.keyspace.lease(id, None, if request.keys { usize::MAX } else { 0 }, call.timeout).await)?;
+    let limit = if request.keys { usize::MAX } else { 0 };
+    let found = unless_ended(call.app.keyspace.lease(id, None, limit, call.timeout).await)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
     let keys = if request.keys { keys } else { Vec::new() };
     call.app.gate.allow_leased_keys(&call.caller, id, &keys)?;

@@ -35,7 +35,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use muster_common::metrics::{Latencies, Page};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
-use muster_listener::{Budget, Parts, Peer};
+use muster_listener::{Budget, Guarded, Parts, Peer};
 pub(crate) use range::versioned;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -157,8 +157,10 @@ pub(super) async fn answer<R>(
     let method = head.method;
     let came = Instant::now();
     let reply = admit(app, head, read).await;
-    let ((codes, times), took) = (&app.etcd.calls[method as usize], came.elapsed());
-    codes[reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok) as usize].fetch_add(1, Ordering::Relaxed);
+    let took = came.elapsed();
+    let (codes, times) = &app.etcd.calls[method as usize];
+    let code = reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok);
+    codes[code as usize].fetch_add(1, Ordering::Relaxed);
     times.observe(took);
     if matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn) {
         app.activity.answered(method == Method::Range, took);
@@ -173,13 +175,17 @@ async fn admit<R>(
 ) -> Result<Reply, Status> {
     let Head { method, codec, proof, peer, timeout, needs_leader } = head;
     let objection = peer.and_then(|peer| peer.objection);
-    if let Some(objection) = objection.filter(|_| !is_health(method)) {
+    if let Some(objection) = objection
+        && !is_health(method)
+    {
         return Err(Status::new(Code::Unauthenticated, objection));
     }
     // Health checks need no certificate, so they must not reveal whether a password is right.
     let proof = proof.filter(|_| !is_health(method));
     // Before any wait, so that users keep their connections while there is no leader.
-    if let Some(peer) = peer.filter(|_| !is_health(method)) {
+    if let Some(peer) = peer
+        && !is_health(method)
+    {
         app.gate.recognize(proof, peer);
     }
     if needs_leader && app.keyspace.leader().is_none() {
@@ -224,7 +230,8 @@ async fn admit<R>(
             Reply::One(refusal.ok_or(denial)??.concat().into())
         }
         (Reply::Many(responses), _) => {
-            Reply::Many(until_ended(app.clone(), needs_leader, responses.inspect(move |_| _ = &place).boxed_local()))
+            let responses = Guarded::new(responses, place).boxed_local();
+            Reply::Many(until_ended(app.clone(), needs_leader, responses))
         }
         (reply, _) => reply,
     })
@@ -363,7 +370,8 @@ impl Call {
 
     /// A stream of responses. A long one waits until the client has room for it.
     fn many<M: Message + 'static>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
-        let Self { codec, caller: Caller { address, .. }, .. } = *self;
+        let codec = self.codec;
+        let address = self.caller.address;
         let events = self.app.events.clone();
         let encode = move |response: M| {
             let events = events.clone();

@@ -67,7 +67,9 @@ struct Counted {
 /// `Range`.
 pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
     let query = Query::new(request)?;
-    if let (Keys::One(key), None) = (&query.keys, query.revision()) {
+    if let Keys::One(key) = &query.keys
+        && query.revision().is_none()
+    {
         call.app.gate.allow_read(&call.caller, &query.keys)?;
         let reading =
             call.app.keyspace.get(key, None, call.freshness(query.request.serializable), call.timeout).await?;
@@ -100,7 +102,8 @@ pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, 
     let hold = call.app.keyspace.hold_history(query.revision());
     let (mut last, rest, revision) = begin(call, &query).await?;
     let pieces = pieces(call, query, &last, &rest, revision, hold)?;
-    let all = stream::once(future::ok((std::mem::take(&mut last.kvs), rest.keys == 0))).chain(pieces);
+    let first: Piece = (std::mem::take(&mut last.kvs), rest.keys == 0);
+    let all = stream::once(future::ok(first)).chain(pieces);
     let codec = call.codec;
     let responses = all.map(move |piece| {
         let (kvs, is_last) = piece?;
@@ -157,7 +160,9 @@ fn pieces(
                 let mut bytes = 0;
                 reader.held(revision)?.scan(&own.keys, after.as_deref(), |key, found| {
                     if own.selects(&found) {
-                        bytes += size(kvs.push_mut(own.shown(key_value(Bytes::copy_from_slice(key), found))));
+                        let kv = own.shown(key_value(Bytes::copy_from_slice(key), found));
+                        bytes += size(&kv);
+                        kvs.push(kv);
                     }
                     if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) }
                 })?;
@@ -170,7 +175,7 @@ fn pieces(
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
         },
     );
-    Ok(pieces.inspect(move |_| _ = (&share, &hold)))
+    Ok(muster_listener::Guarded::new(pieces.boxed_local(), (share, hold)))
 }
 
 impl Query {
@@ -215,7 +220,10 @@ impl Query {
     /// The whole response without its header. Its bytes are taken from `room`.
     pub(super) fn whole(&self, moment: &Moment<'_>, room: &mut usize) -> Result<RangeResponse, ReadError> {
         let (response, rest) = self.select(moment, None, *room)?;
-        *room = room.checked_sub(response.encoded_len()).filter(|_| rest.keys == 0).ok_or_else(too_large)?;
+        if rest.keys > 0 {
+            return Err(too_large());
+        }
+        *room = room.checked_sub(response.encoded_len()).ok_or_else(too_large)?;
         Ok(response)
     }
 
@@ -241,15 +249,20 @@ impl Query {
                 if response.kvs.len() + rest.keys == self.limit() {
                     response.more = true;
                 } else if bytes < piece {
-                    bytes += size(response.kvs.push_mut(kv));
+                    bytes += size(&kv);
+                    response.kvs.push(kv);
                 } else {
-                    (rest.keys, rest.bytes) = (rest.keys + 1, rest.bytes + size(&kv));
+                    rest.keys += 1;
+                    rest.bytes += size(&kv);
                 }
             }
             if response.more && known.is_some() { Break(()) } else { Continue(()) }
         })?;
         response.count = known.unwrap_or(response.count);
-        if let (Some(counts), Some(revision), true) = (counts, moment.revision(), response.more) {
+        if response.more
+            && let Some(counts) = counts
+            && let Some(revision) = moment.revision()
+        {
             counts.remember(Counted { revision, span: Span::of(&self.keys), count: response.count });
         }
         Ok((response, rest))
@@ -268,11 +281,9 @@ impl Query {
             response.count += 1;
             if self.selects(&found) {
                 let kv = key_value(Bytes::copy_from_slice(key), found);
-                bytes += held(response.kvs.push_mut(if self.request.sort_target == SortTarget::VALUE {
-                    kv
-                } else {
-                    self.shown(kv)
-                }));
+                let kv = if self.request.sort_target == SortTarget::VALUE { kv } else { self.shown(kv) };
+                bytes += held(&kv);
+                response.kvs.push(kv);
             }
             if response.kvs.len() / 2 > self.limit() {
                 bytes = keep_first(&mut response);

@@ -217,23 +217,21 @@ impl Watches {
 
     fn deliver(&mut self, id: i64, batch: Delivery) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
-        let (Batch { large, events }, share) =
-            match (self.call.app.gate.allow_read(&self.call.caller, &open.keys), batch) {
-                (Ok(()), Ok(batch)) => batch,
-                (Ok(()), Err(ReadError::Rejected(Rejection::Compacted { oldest }))) => {
-                    self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
-                    return Ok(());
-                }
-                (Ok(()), Err(error)) => return Err(error.into()),
-                (Err(denial), _) => {
-                    self.cancel(WatchResponse {
-                        cancel_reason: Status::from(denial).to_string(),
-                        ..self.response(id, 0)
-                    });
-                    return Ok(());
-                }
-            };
-        open.is_quiet = open.is_quiet.and(Some(false));
+        if let Err(denial) = self.call.app.gate.allow_read(&self.call.caller, &open.keys) {
+            self.cancel(WatchResponse { cancel_reason: Status::from(denial).to_string(), ..self.response(id, 0) });
+            return Ok(());
+        }
+        let (Batch { large, events }, share) = match batch {
+            Ok(batch) => batch,
+            Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
+                self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if let Some(is_quiet) = &mut open.is_quiet {
+            *is_quiet = false;
+        }
         let limit = if open.fragments { FRAGMENT } else { usize::MAX };
         self.sent = self.sent.max(events.last().map_or(0, |(revision, _)| *revision));
         let created = open.created;
@@ -261,7 +259,8 @@ impl Watches {
                 self.ready.push_back((WatchResponse { fragment: true, ..head.clone() }, std::mem::take(&mut fragment)));
                 bytes = 0;
             }
-            bytes += fragment.push_mut(event.clone()).len();
+            bytes += event.len();
+            fragment.push(event.clone());
         }
         self.ready.push_back((head, fragment));
     }

@@ -269,14 +269,15 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
 pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key: bytes::Bytes = Key::from_path(raw_key)?.into();
     let mut query = Query::parse(request.query_string())?;
-    let page = (query.number("revision")?, query.page()?);
+    let revision = query.number("revision")?;
+    let limit = query.page()?;
     let freshness = query.freshness()?;
     let timeout = query.timeout()?;
     query.finish()?;
     let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
     allow()?;
     let aside = aside(app, request, freshness)?;
-    let reading = app.keyspace.versions(key.clone(), page, freshness, timeout).await?;
+    let reading = app.keyspace.versions(key.clone(), revision, limit, freshness, timeout).await?;
     drop(aside);
     allow()?;
     let (versions, more) = &reading.data;
@@ -385,7 +386,9 @@ impl Options {
     pub(super) fn origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
         let mut mark = idempotency::of(request.headers(), self.session, operation)?;
         let author = caller(request).author;
-        if let (Some(RetryMark::Key(mark)), Some(user)) = (&mut mark, author.name()) {
+        if let Some(RetryMark::Key(mark)) = &mut mark
+            && let Some(user) = author.name()
+        {
             // Each user has keys of its own. No key of a caller has this character.
             mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
         }

@@ -109,7 +109,9 @@ async fn owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
     };
     let copies = app.ring.copies(&layout, bytes).await;
     let mut latest = Record::default();
-    copies.iter().filter_map(|(_, copy)| copy.as_ref()).for_each(|copy| latest.merge(copy));
+    for copy in copies.iter().filter_map(|(_, copy)| copy.as_ref()) {
+        latest.merge(copy);
+    }
     let behind = copies.iter().filter(|(_, copy)| copy.as_ref().is_some_and(|copy| *copy != latest));
     let silent = copies.iter().filter(|(_, copy)| copy.is_none());
     Ok(KeyOwners {
@@ -190,7 +192,9 @@ async fn overview(app: &AppState) -> Result<Ring, RingError> {
 
 fn count(nodes: impl Iterator<Item = NodeNumber>) -> BTreeMap<NodeNumber, usize> {
     let mut counts = BTreeMap::new();
-    nodes.for_each(|node| *counts.entry(node).or_default() += 1);
+    for node in nodes {
+        *counts.entry(node).or_default() += 1;
+    }
     counts
 }
 

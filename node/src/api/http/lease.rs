@@ -188,11 +188,8 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
     let timeout = query.timeout()?;
     query.finish()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
-    match app
-        .keyspace
-        .unlock(&allowed(app, request, &name, Access::ReadWrite)?, token, &caller(request).author, timeout)
-        .await?
-    {
+    let lock = allowed(app, request, &name, Access::ReadWrite)?;
+    match app.keyspace.unlock(&lock, token, &caller(request).author, timeout).await? {
         Some(revision) => Ok(answer::ok(&DeleteAnswer { key: name, revision, existed: true })),
         None => {
             let message =

@@ -87,7 +87,8 @@ impl Bound {
         };
         // A node with one core also holds 10,000 watches.
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
-        let limits = Limits { connections_per_worker: LIMITS.connections_per_worker << u8::from(alone), ..LIMITS };
+        let factor = if alone { 2 } else { 1 };
+        let limits = Limits { connections_per_worker: factor * LIMITS.connections_per_worker, ..LIMITS };
         let site =
             Site { headers: vec![node], has_users: true, grpc: Some(etcd::grpc::handler(Arc::clone(&app))), ..site };
         let server = muster_listener::serve(self.listener, limits, site, routes)?;

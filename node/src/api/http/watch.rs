@@ -119,7 +119,8 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
         let polled = poll(app, request, watcher, previous, began + wait).await;
-        return app.gate.allow_read(&caller, &keys).map_err(Into::into).and(polled);
+        app.gate.allow_read(&caller, &keys)?;
+        return polled;
     }
     let watch =
         Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, client: request.peer_addr() };

@@ -339,7 +339,8 @@ where
                 continue;
             }
             if out.is_empty() {
-                (began, taken) = (Instant::now(), Instant::now());
+                began = Instant::now();
+                taken = Instant::now();
             }
             frame::put(&mut out, number, &request)?;
             if unanswered.is_empty() {
@@ -356,7 +357,8 @@ where
             biased;
             response = reader.next::<Q::Response>() => match response? {
                 Some((number, response)) => {
-                    (lateness, dialling) = (Lateness::since(Instant::now()), None);
+                    lateness = Lateness::since(Instant::now());
+                    dialling = None;
                     pass_on(unanswered, number, response);
                     while let Some((number, response)) = reader.take()? {
                         pass_on(unanswered, number, response);
@@ -383,7 +385,8 @@ where
             () = sleep_until(lateness.silent_since + heartbeat), if owes && !lateness.pinged => {
                 lateness.pinged = true;
                 frame::put(&mut out, PING, &Q::ping())?;
-                (began, taken) = (Instant::now(), Instant::now());
+                began = Instant::now();
+                taken = Instant::now();
             }
             () = sleep_until(lateness.dialled.unwrap_or(lateness.silent_since) + heartbeat * 2),
                 if owes && lateness.pinged && dialling.is_none() =>

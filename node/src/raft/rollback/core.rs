@@ -262,7 +262,8 @@ impl Core {
     /// Forbids this node to vote. Of two objections, the graver one stays.
     fn object(&mut self, new: Objection) {
         use Objection::{Duplicate, Replaced, RolledBack};
-        (self.eligibility.may_vote, self.eligibility.may_campaign) = (false, false);
+        self.eligibility.may_vote = false;
+        self.eligibility.may_campaign = false;
         let is_news = match (&self.eligibility.objection, &new) {
             (None, Duplicate(_) | RolledBack(_) | Replaced(_))
             | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))

@@ -149,7 +149,9 @@ fn note(marks: &mut Marks, id: Uuid, mark: Mark) -> News {
     marks.insert(id, before.max(mark));
     while marks.len() > MAX_NODES {
         let oldest = marks.iter().min_by_key(|(_, mark)| mark.stamp).map(|(id, _)| *id);
-        oldest.and_then(|id| marks.remove(&id));
+        if let Some(id) = oldest {
+            marks.remove(&id);
+        }
     }
     if before.stamp < mark.stamp { News::Life } else { News::Further }
 }
@@ -174,7 +176,9 @@ fn encode(marks: &Marks) -> Vec<u8> {
     bytes.put_u32_le(0);
     for (id, mark) in marks {
         bytes.put_slice(id.as_bytes());
-        [mark.stamp, mark.term, mark.index].into_iter().for_each(|number| bytes.put_u64_le(number));
+        for number in [mark.stamp, mark.term, mark.index] {
+            bytes.put_u64_le(number);
+        }
     }
     let sum = checksum(&bytes);
     bytes[12..HEAD].copy_from_slice(&sum.to_le_bytes());

@@ -53,7 +53,8 @@ impl Keyspace {
     pub async fn versions(
         &self,
         key: Bytes,
-        (revision, limit): (Option<u64>, usize),
+        revision: Option<u64>,
+        limit: usize,
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<Reading<(Vec<Version>, bool)>, ReadError> {
@@ -111,7 +112,11 @@ impl Keyspace {
     pub async fn changed(&self, key: Bytes, after: u64, until: Instant, timeout: Duration) -> Result<bool, ReadError> {
         let watcher = self.watch(Keys::One(key), Some(after + 1), Freshness::default(), timeout);
         let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
-        match tokio::select! { change = change => change, stopping = self.stopped() => Err(stopping) } {
+        let change = tokio::select! {
+            change = change => change,
+            stopping = self.stopped() => Err(stopping),
+        };
+        match change {
             Ok(change) => Ok(change.is_some()),
             Err(ReadError::Rejected(_)) => Ok(true),
             Err(error) => Err(error),

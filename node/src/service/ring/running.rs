@@ -144,7 +144,9 @@ impl<'a> Running<'a> {
             true => RingAnswer::Copy(Record::default(), Recall::Unsure),
             false => self.shared.replica.own_copy(&self.store, epoch, &self.key, attempt, votes),
         };
-        if let (RingAnswer::Copy(own, _), None) = (&answer, attempt) {
+        if let RingAnswer::Copy(own, _) = &answer
+            && attempt.is_none()
+        {
             self.own = Some(own.clone());
         }
         let reply = self.reply(owner, Ok(answer));

@@ -126,7 +126,10 @@ async fn keep_newest<V, E: Display, F: Future<Output = Result<(), E>>>(
             continue;
         }
         match keep(newest.clone()).await {
-            Ok(()) => (kept, failing) = (newest, false),
+            Ok(()) => {
+                kept = newest;
+                failing = false;
+            }
             Err(error) => {
                 if !failing {
                     warn!("the members are not remembered for the next start yet: {error}");

@@ -179,7 +179,8 @@ fn look(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Surv
     let failed = |cause| RecoveryError::Io { path: dir.to_owned(), cause };
     let identity = Identity::open(dir, true)?;
     let found = offline::look(storage).map_err(failed)?;
-    let (Some(cluster_id), Some(_), false) = (storage.cluster_id(), found.last, found.voters.is_empty()) else {
+    let has_joined = found.last.is_some() && !found.voters.is_empty();
+    let Some(cluster_id) = storage.cluster_id().filter(|_| has_joined) else {
         return Err(RecoveryError::Empty(dir.to_owned()));
     };
     Ok(Survivor {

@@ -141,7 +141,7 @@ fn load(head: &Head, source: Source, revision: u64, flags: &Flags) -> Result<(),
     let now = world::wall_clock();
     let storage = Storage::open(dir, &StorageOptions::default())?;
     let node = Identity::open(dir, false)?.id();
-    storage.state().load((LOADED, head.revision, now.as_millis() as u64), |add| {
+    storage.state().load(LOADED, head.revision, now.as_millis() as u64, |add| {
         let mut add = |item| match item {
             Item::Setting(name, _) if !settings::outlives_members(&name) => Ok(()),
             Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => Err(io::Error::other(format!(

@@ -218,7 +218,8 @@ impl Log {
                     record.payload.len()
                 )));
             }
-            (last, is_empty) = (Some(record.position), false);
+            last = Some(record.position);
+            is_empty = false;
         }
         state.unwritten_bytes += records.iter().map(|record| record.payload.len() as u64).sum::<u64>();
         state.unwritten.extend(records.iter().cloned());

@@ -113,7 +113,11 @@ impl Spares {
     pub(super) fn give_back(&self, file: Arc<LogFile>, size: u64) {
         let mut pool = self.pool.lock();
         let is_kept = size == self.size && pool.ready.len() < self.kept();
-        if is_kept { &mut pool.ready } else { &mut pool.surplus }.push(file);
+        if is_kept {
+            pool.ready.push(file);
+        } else {
+            pool.surplus.push(file);
+        }
         drop(pool);
         self.changed.notify_all();
     }
@@ -210,7 +214,9 @@ impl Spares {
         let write_failed = pool.blocked;
         drop(pool);
         self.disk.update(|measured| {
-            (measured.free, measured.segment, measured.write_failed) = (free, segment, write_failed);
+            measured.free = free;
+            measured.segment = segment;
+            measured.write_failed = write_failed;
         });
     }
 

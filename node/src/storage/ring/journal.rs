@@ -92,7 +92,11 @@ impl Shared {
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(failed)?;
         synced.await.map_err(|_| closed())?.map_err(failed)?;
         // `in_place` moves other tasks to another thread, which costs more than a commit that does not block.
-        if self.generation.engine()?.is_calm() { self.commit(records) } else { in_place(|| self.commit(records)) }?;
+        if self.generation.engine()?.is_calm() {
+            self.commit(records)?;
+        } else {
+            in_place(|| self.commit(records))?;
+        }
         let mut waiting = self.waiting.lock();
         for Merged { entry, key, .. } in records {
             if waiting.records.get(key).is_some_and(|(last, _)| *last == entry.position.index) {
@@ -139,12 +143,16 @@ impl Shared {
             if let Some(is_listed) = is_listed {
                 rows.insert(listed(key.key()), is_listed.then(|| Bytes::copy_from_slice(&key.hash().to_be_bytes())));
             }
-            rows.extend(deleted.map(|timestamp| (tombstone(timestamp, &key.0), Some(Bytes::new()))));
+            if let Some(timestamp) = deleted {
+                rows.insert(tombstone(*timestamp, &key.0), Some(Bytes::new()));
+            }
             rows.insert(key.0.to_vec(), row.clone());
         }
         rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(failed)?.into()));
         self.generation.engine()?.commit(&rows, Some(position))?;
-        records.iter().for_each(|merged| self.cache.change(&merged.key.0, merged.row.clone()));
+        for merged in records {
+            self.cache.change(&merged.key.0, merged.row.clone());
+        }
         Ok(())
     }
 

@@ -41,10 +41,13 @@ impl RangeSum {
 
     /// Adds the records that the range had when its sum was `earlier`. Later changes stay.
     fn complete(&mut self, earlier: Self, versions: &Versions) {
-        if !std::mem::replace(&mut self.is_complete, true) {
+        if !self.is_complete {
+            self.is_complete = true;
             self.digest ^= earlier.digest;
             self.records -= earlier.records;
-            versions.values().for_each(|digest| self.replace(0, *digest));
+            for digest in versions.values() {
+                self.replace(0, *digest);
+            }
         }
     }
 }

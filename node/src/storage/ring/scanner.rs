@@ -26,7 +26,9 @@ impl Scanner {
         let thread = std::thread::Builder::new().name("ring-scan".to_owned()).spawn(move || {
             low_priority();
             // A damaged table can cause a panic. The caller gets an error, and the next scan still runs.
-            queue.into_iter().for_each(|job| drop(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job))));
+            for job in queue {
+                let _: Result<_, _> = std::panic::catch_unwind(std::panic::AssertUnwindSafe(job));
+            }
         })?;
         Ok(Self(Some((jobs, thread))))
     }
@@ -78,7 +80,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_scan_without_a_caller_is_skipped() {
-        let (scanner, (release, released), (note, noted)) = (Scanner::start().unwrap(), channel::<()>(), channel());
+        let scanner = Scanner::start().unwrap();
+        let (release, released) = channel::<()>();
+        let (note, noted) = channel();
         let mut first = Box::pin(scanner.run(move || Ok(released.recv())));
         assert!(first.as_mut().now_or_never().is_none());
         assert!(scanner.run(move || Ok(note.send(()))).now_or_never().is_none());

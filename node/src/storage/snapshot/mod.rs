@@ -147,7 +147,7 @@ impl SnapshotReader {
                 self.stage = Stage::Rows;
                 frame::head(frame::VERSION)
             }
-            Stage::Rows => match self.events_frame()?.map_or_else(|| self.rows_frame(), |frame| Ok(Some(frame)))? {
+            Stage::Rows => match self.data_frame()? {
                 Some(frame) => frame,
                 None => {
                     self.stage = Stage::Done;
@@ -171,6 +171,14 @@ impl SnapshotReader {
     /// Bytes of the tables and the history, at least 1.
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes
+    }
+
+    /// The next frame of events. After the last event, the next frame of rows.
+    fn data_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        match self.events_frame()? {
+            Some(frame) => Ok(Some(frame)),
+            None => self.rows_frame(),
+        }
     }
 
     fn events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {

@@ -86,8 +86,14 @@ enum Place {
 impl EventLog {
     /// An empty log. Its folder is created with the first segment.
     pub(super) fn new(dir: PathBuf) -> Self {
-        let (contents, writer, synced, failed, retired) = Default::default();
-        Self { dir, contents, writer, synced, failed, retired }
+        Self {
+            dir,
+            contents: Mutex::default(),
+            writer: Mutex::default(),
+            synced: Mutex::default(),
+            failed: Mutex::default(),
+            retired: Arc::default(),
+        }
     }
 
     /// Finds the segments, removes the parts outside of `history`, and checks that nothing inside is missing.
@@ -119,7 +125,8 @@ impl EventLog {
             removed.and_then(|()| sync_dir(&self.dir)).map_err(io)?;
         }
         delete(compacted);
-        (*self.contents.lock(), *self.synced.lock()) = (contents, history.end);
+        *self.contents.lock() = contents;
+        *self.synced.lock() = history.end;
         self.retired.store(history.oldest_event(), Ordering::SeqCst);
         Ok(())
     }
@@ -160,7 +167,9 @@ impl EventLog {
         self.once(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 // If the data dir was deleted, no part of it may be created again.
-                self.dir.parent().map(fs::metadata).transpose()?;
+                if let Some(parent) = self.dir.parent() {
+                    fs::metadata(parent)?;
+                }
                 create_dir(&self.dir)?;
                 let file = File::options().write(true).create(true).truncate(false).open(&segment.path)?;
                 unsynced.push((segment.start.address, file));
@@ -375,7 +384,9 @@ impl Drop for Segment {
 }
 
 fn delete(segments: Vec<Arc<Segment>>) {
-    segments.into_iter().for_each(|segment| segment.doomed.store(true, Ordering::SeqCst));
+    for segment in segments {
+        segment.doomed.store(true, Ordering::SeqCst);
+    }
 }
 
 /// The segments in a folder, in order.

@@ -45,7 +45,10 @@ pub(super) fn check_list(engine: &Path) -> Result<(), OpenError> {
     };
     // The version, its checksum, and 0 for the kind of checksum.
     let Some(current) = read(&engine.join("current"))? else { return Ok(()) };
-    let (Some((version, rest)), 25) = (current.split_first_chunk(), current.len()) else { return Ok(()) };
+    if current.len() != 25 {
+        return Ok(());
+    }
+    let Some((version, rest)) = current.split_first_chunk() else { return Ok(()) };
     let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
     match (read(&path)?, rest) {
         (Some(list), [sum @ .., 0]) if xxh3_128(&list).to_le_bytes() != *sum => {

@@ -311,7 +311,9 @@ impl State {
     /// at `revision`, and all leases start at `stamp_ms`. Blocks.
     pub fn load(
         &self,
-        (position, revision, stamp_ms): (Position, u64, u64),
+        position: Position,
+        revision: u64,
+        stamp_ms: u64,
         items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let mut applier = self.applier()?;

@@ -138,7 +138,9 @@ impl Reader {
             if revision <= latest && (found.is_some() || revision >= history.oldest_event()) {
                 more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
                 bytes += found.as_ref().map_or(0, |found| found.value.len());
-                versions.extend((!more).then_some((revision, found)));
+                if !more {
+                    versions.push((revision, found));
+                }
             }
             if more || revision <= history.oldest_revision() { Break(()) } else { Continue(()) }
         })?;
@@ -171,9 +173,13 @@ impl Reader {
     /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
     pub fn decide(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
         let path = txn.choose(&mut |compare| self.holds(compare))?;
-        let check =
-            |step: &Step| if let Step::Read(query) = step { self.checked(query.revision).map(|_| 0) } else { Ok(0) };
-        let existed = txn.steps(&path).into_iter().map(check).collect::<Result<_, _>>()?;
+        let steps = txn.steps(&path);
+        for step in &steps {
+            if let Step::Read(query) = step {
+                self.checked(query.revision)?;
+            }
+        }
+        let existed = vec![0; steps.len()];
         Ok(TxnOutcome { revision: self.revision(), path, existed })
     }
 
@@ -212,7 +218,9 @@ impl Reader {
     fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
         let mut all = None;
         self.moment(None)?.scan(&compare.keys, None, |_, found| {
-            if *all.insert(compare.holds(Some(&found))) { Continue(()) } else { Break(()) }
+            let holds = compare.holds(Some(&found));
+            all = Some(holds);
+            if holds { Continue(()) } else { Break(()) }
         })?;
         Ok(all.unwrap_or_else(|| compare.holds(None)))
     }
@@ -239,23 +247,29 @@ impl Reader {
         let mut deletion = None;
         loop {
             while let Some(current) = row.take() {
-                let ((head, _), found) =
-                    rows::parse_head(&current).zip(rows::parse_row(&current)).ok_or_else(unreadable)?;
+                let (head, _) = rows::parse_head(&current).ok_or_else(unreadable)?;
+                let found = rows::parse_row(&current).ok_or_else(unreadable)?;
                 if let Break(result) = visit(head.modify, Some(found)) {
                     return Ok(Some(result));
                 }
                 if head.create != head.modify {
-                    row = Some(self.rows_of_event(head.address.ok_or_else(unreadable)?)?.1);
+                    let address = head.address.ok_or_else(unreadable)?;
+                    let (_, previous) = self.rows_of_event(address)?;
+                    row = Some(previous);
                 }
             }
-            let encoded =
-                deletion.take().map_or_else(|| self.snapshot.get(&rows::row(DELETED, key)), |row| Ok(Some(row)))?;
+            let encoded = match deletion.take() {
+                Some(row) => Some(row),
+                None => self.snapshot.get(&rows::row(DELETED, key))?,
+            };
             let last = encoded.map(|row| Deletion::parse(&row).ok_or_else(unreadable)).transpose()?;
             let Some(last) = last.filter(|last| last.revision > 0) else { return Ok(None) };
             if let Break(result) = visit(last.revision, None) {
                 return Ok(Some(result));
             }
-            (deletion, row) = Some(self.rows_of_event(last.address)?).unzip();
+            let (earlier_deletion, deleted_row) = self.rows_of_event(last.address)?;
+            deletion = Some(earlier_deletion);
+            row = Some(deleted_row);
         }
     }
 
@@ -303,7 +317,9 @@ impl Moment<'_> {
         let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes(key)) { newest } else { oldest };
         let mut visit =
             |key: &[u8], row| Ok(reader.at(key, row, revision(key))?.is_some_and(|found| visit(key, found).is_break()));
-        if let (Keys::One(key), None) = (keys, after) {
+        if let Keys::One(key) = keys
+            && after.is_none()
+        {
             return visit(key, reader.snapshot.get(&rows::row(KEY, key))?).map(drop);
         }
         let mut present = reader.snapshot.within(&rows::range(&[KEY], keys, after));

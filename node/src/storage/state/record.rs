@@ -86,9 +86,13 @@ impl<'a> Record<'a> {
 /// The records in `bytes`, which begin at `address`. The last item is `None` if one is not valid.
 pub(in crate::storage) fn records(mut bytes: &[u8], mut address: u64) -> impl Iterator<Item = Option<Record<'_>>> {
     std::iter::from_fn(move || {
-        let record = (!bytes.is_empty()).then(|| Record::parse(bytes, address))?;
+        if bytes.is_empty() {
+            return None;
+        }
+        let record = Record::parse(bytes, address);
         let size = record.map_or(bytes.len(), |record| record.size());
-        (bytes, address) = (&bytes[size..], address.wrapping_add(size as u64));
+        bytes = &bytes[size..];
+        address = address.wrapping_add(size as u64);
         Some(record)
     })
 }

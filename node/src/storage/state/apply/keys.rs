@@ -39,7 +39,9 @@ impl Applier<'_> {
                 if !condition.holds(current) {
                     return Ok(Outcome::ConditionFailed { current });
                 }
-                previous.map(|previous| self.delete(key, previous)).transpose()?;
+                if let Some(previous) = previous {
+                    self.delete(key, previous)?;
+                }
                 Outcome::Deleted { revision: self.end_revision(), existed: current.is_some() }
             }
             Operation::DeletePrefix(prefix) => {
@@ -213,7 +215,9 @@ impl Applier<'_> {
     /// Deletes keys, and returns their number.
     pub(super) fn delete_all(&mut self, keys: &Keys) -> Result<u64, StateError> {
         if let Keys::One(key) = keys {
-            return Ok(self.row(key)?.map(|row| self.delete(key, row)).transpose()?.is_some().into());
+            let Some(row) = self.row(key)? else { return Ok(0) };
+            self.delete(key, row)?;
+            return Ok(1);
         }
         let mut range = rows::range(&[KEY], keys, None);
         while !range.is_empty() {
@@ -247,7 +251,8 @@ impl Applier<'_> {
             let address = history.end;
             let start = Start { address, after: if at.nth == 0 { at.completed() } else { at.revision } };
             let record = Record { at, is_delete, key, row, previous };
-            record.encode(address, &mut self.batch.events.get_or_insert((start, Vec::new())).1);
+            let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
+            record.encode(address, records);
             history.end += record.size() as u64;
         }
     }
@@ -256,7 +261,9 @@ impl Applier<'_> {
     /// that found nothing took one too.
     pub(super) fn end_revision(&mut self) -> u64 {
         let applied = &mut self.progress.applied;
-        applied.revision += u64::from(self.part.events > 0 || applied.history.is_none());
+        if self.part.events > 0 || applied.history.is_none() {
+            applied.revision += 1;
+        }
         self.part.events = 0;
         applied.revision
     }

@@ -87,7 +87,9 @@ impl Applier<'_> {
                 while !range.is_empty() {
                     for (name, _) in self.take_rows(&mut range, AT_ONCE)? {
                         let key = &name[prefix.len()..];
-                        self.row(key)?.map(|row| self.delete_one_of_many(key, row)).transpose()?;
+                        if let Some(row) = self.row(key)? {
+                            self.delete_one_of_many(key, row)?;
+                        }
                     }
                 }
             }

@@ -98,8 +98,15 @@ impl Batch {
 
 impl<'a> Applier<'a> {
     pub(super) fn new(state: &'a State, generation: &'a Generation, progress: &'a mut ApplierState) -> Self {
-        let (batch, position, part) = Default::default();
-        Self { state, generation, progress, batch, position, part, configured: false }
+        Self {
+            state,
+            generation,
+            progress,
+            batch: Batch::default(),
+            position: Position::default(),
+            part: Part::default(),
+            configured: false,
+        }
     }
 
     /// Applies one entry. The engine has it after [`Self::commit`].
@@ -129,7 +136,9 @@ impl<'a> Applier<'a> {
         match item {
             Item::Setting(name, value) => self.set(rows::row(CONFIGURATION, name), Some(value.into())),
             Item::Users(users) => self.set_users(users)?,
-            Item::Lease { id, ttl_ms, is_of_a_key } => drop(self.grant(Some(id), ttl_ms, is_of_a_key)?),
+            Item::Lease { id, ttl_ms, is_of_a_key } => {
+                self.grant(Some(id), ttl_ms, is_of_a_key)?;
+            }
             Item::Key(key, found) => self.load_key(&key, found)?,
             Item::End => {}
         }
@@ -153,7 +162,9 @@ impl<'a> Applier<'a> {
             let may_block = engine.append_events(start, records.into())?;
             excess = self.state.far_too_old().filter(|_| may_block);
         }
-        excess.into_iter().for_each(|revision| self.forget_events_before(revision));
+        if let Some(revision) = excess {
+            self.forget_events_before(revision);
+        }
         let applied = &self.progress.applied;
         batch.rows.insert(APPLIED.to_vec(), Some(encode(applied)?));
         self.state.avoid_cache.fetch_or(batch.has_several || applied.is_amid_a_write(), Ordering::SeqCst);
@@ -166,7 +177,9 @@ impl<'a> Applier<'a> {
         self.state.avoid_cache.store(applied.is_amid_a_write(), Ordering::SeqCst);
         if !batch.timers.is_empty() {
             let mut lessor = self.state.lessor();
-            batch.timers.into_iter().for_each(|(id, timer)| lessor.set(id, timer));
+            for (id, timer) in batch.timers {
+                lessor.set(id, timer);
+            }
         }
         self.progress.unrested += batch.bytes;
         if let Some(revision) = excess {
@@ -291,7 +304,9 @@ impl<'a> Applier<'a> {
             }
             range.start = [&row[..], &[0]].concat();
             bytes += value.as_ref().map_or(0, Bytes::len);
-            found.extend(value.map(|value| (row, value)));
+            if let Some(value) = value {
+                found.push((row, value));
+            }
         }
         Ok(found)
     }
