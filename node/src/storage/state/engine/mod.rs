@@ -12,57 +12,33 @@
 //!   so that no sync is long.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
+mod background;
+mod snapshot;
+
 use std::collections::BTreeMap;
-use std::ops::{Bound, RangeBounds};
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use lsm_tree::compaction::{CompactionStrategy, Leveled};
+use lsm_tree::compaction::CompactionStrategy;
 use lsm_tree::config::PinningPolicy;
-use lsm_tree::range::prefix_to_range;
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, InternalValue, SequenceNumberCounter, Slice, ValueType,
-};
-use muster_listener::IoCause;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
+use parking_lot::{Condvar, Mutex};
 
+pub(super) use self::background::MERGE;
+use self::background::{Mark, RUNS, Shared, Status};
+pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
+use super::StateError;
 use super::event_log::{EventLog, Start};
 use super::pace::{Merges, Pace};
-use super::view::{Memtable, Range, Tables, View, ViewRows};
-use super::{REPLACE, StateError};
+use super::view::{Memtable, Tables, View};
 use crate::storage::Position;
 
 /// An eighth of the cache is for blocks of tables, which listings and misses read. The rest is for rows.
 const BLOCKS_SHARE: u64 = 8;
-
-/// 2 MiB, the smallest memtable. A node with little data keeps little memory.
-const MIN_MEMTABLE: u64 = 2 << 20;
-
-/// A memtable has a sixteenth of the size of all tables, so that a merge does not rewrite much more than it adds.
-const TABLES_SHARE: u64 = 16;
-
-/// A memtable takes a quarter of the cache at most, and never more than 32 MiB. That bounds a merge.
-const CACHE_SHARE: u64 = 4;
-const MAX_MEMTABLE: u64 = TABLE / 2;
-
-/// Memtables that are merged into deeper levels together. With 8, a node that overwrote 400 MB wrote 7.1 bytes for each
-/// byte of a client; with 16, 4.6. More would slow reads down.
-const TOGETHER: u8 = 16;
-
-/// No memtable is flushed while there are more runs in the first level: reads would have to look into each.
-const RUNS: usize = 2 * TOGETHER as usize;
-
-/// 64 MiB: the size of a table.
-const TABLE: u64 = 64 << 20;
-
-/// 3 GiB, the largest merge: level 0, with [`RUNS`] memtables of up to twice the size, and the level below, which may
-/// grow to [`TOGETHER`] tables.
-pub(super) const MERGE: u64 = 2 * RUNS as u64 * MAX_MEMTABLE + TOGETHER as u64 * TABLE;
 
 /// Tables that stay open. This suffices for gigabytes.
 const FILES: usize = 128;
@@ -74,62 +50,6 @@ pub(in crate::storage) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
 pub(in crate::storage) struct Engine {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-}
-
-struct Shared {
-    dir: PathBuf,
-    tree: AnyTree,
-    /// Numbers flushes and sets of tables.
-    numbers: SequenceNumberCounter,
-    pace: Arc<Pace>,
-    events: Arc<EventLog>,
-    status: Mutex<Status>,
-    /// Notified of every change of `status.changes`, and at the end.
-    changed: Condvar,
-    /// Held by a merge. Another one would take the same tables.
-    merging: Mutex<()>,
-    cache_bytes: u64,
-    /// A write found no space.
-    ran_out: AtomicBool,
-}
-
-/// A number of batches, and the position of the last one.
-#[derive(Debug, Clone, Copy, Default)]
-struct Mark {
-    batches: u64,
-    position: Option<Position>,
-}
-
-struct Status {
-    view: View,
-    committed: Mark,
-    flushed: Mark,
-    /// Bytes of tables that were written since the engine was opened.
-    written: u64,
-    /// Batches that [`Engine::flush`] waits for. They are flushed even if the memtable is small.
-    wanted: u64,
-    /// Counts what may be work for the threads.
-    changes: u64,
-    failed: Option<StateError>,
-    closed: bool,
-}
-
-impl Status {
-    /// A memtable has its share of all data, within limits.
-    fn is_full(&self, cache_bytes: u64, times: u64) -> bool {
-        let limit =
-            (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
-        self.view.memtable.bytes >= times * limit
-    }
-
-    /// A batch waits while the disk is too slow: the memtable has twice its size, and cannot be sealed.
-    fn must_wait(&self, cache_bytes: u64) -> bool {
-        self.failed.is_none() && self.is_full(cache_bytes, 2)
-    }
-
-    fn check(&self) -> Result<(), StateError> {
-        self.failed.clone().map_or(Ok(()), Err)
-    }
 }
 
 impl Engine {
@@ -363,207 +283,6 @@ impl Engine {
 
     pub(super) fn tree(&self) -> &AnyTree {
         &self.shared.tree
-    }
-}
-
-impl Shared {
-    fn note_change(&self, status: &mut Status) {
-        status.changes += 1;
-        self.changed.notify_all();
-    }
-
-    /// Writes the memtable into tables if it is full, or if [`Engine::flush`] waits for that. Returns false if not.
-    fn flush(&self) -> lsm_tree::Result<bool> {
-        let (rows, batches) = {
-            let mut status = self.status.lock();
-            let is_due = status.is_full(self.cache_bytes, 1) && status.view.tables.runs <= RUNS;
-            if !is_due && status.wanted <= status.flushed.batches {
-                return Ok(false);
-            }
-            status.view.sealed = std::mem::take(&mut status.view.memtable);
-            // Batches may go on.
-            self.changed.notify_all();
-            (status.view.sealed.rows.clone(), status.committed)
-        };
-        self.events.sync()?;
-        let number = self.numbers.next();
-        let mut steps = self.pace.steps();
-        let rows = rows.iter().map(|(row, value)| {
-            steps.wrote(row.len() + value.as_ref().map_or(0, Bytes::len))?;
-            Ok(match value {
-                Some(value) => InternalValue::from_components(row.clone(), &value[..], number, ValueType::Value),
-                None => InternalValue::new_tombstone(row.clone(), number),
-            })
-        });
-        if let Some((tables, _)) = self.tree.flush_to_tables(rows)? {
-            self.tree.register_tables(&tables, None, None, &[], number)?;
-        }
-        self.synced()?;
-        self.show_latest(|status| {
-            status.view.sealed = Memtable::default();
-            status.flushed = batches;
-        })?;
-        Ok(true)
-    }
-
-    /// Merges some tables. Returns false if the strategy finds nothing to do.
-    fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
-        let _one = self.merging.lock();
-        if self.pace.ended.load(Relaxed) {
-            return Ok(false);
-        }
-        let before = self.tree.current_version().id();
-        // Of each row, only the latest value is still needed. Snapshots have their own tables.
-        let merged = self.tree.compact(strategy, self.numbers.get());
-        if self.pace.ended.load(Relaxed) {
-            return Ok(false);
-        }
-        merged?;
-        if self.tree.current_version().id() == before {
-            return Ok(false);
-        }
-        self.show_latest(|_| ())?;
-        Ok(true)
-    }
-
-    fn merge_some(&self) -> lsm_tree::Result<bool> {
-        self.merge(Arc::new(Leveled::default().with_l0_threshold(TOGETHER).with_table_target_size(TABLE)))
-    }
-
-    /// Shows the latest tables to new readers, and deletes those that no reader needs.
-    fn show_latest(&self, change: impl FnOnce(&mut Status)) -> lsm_tree::Result<()> {
-        self.tree.get_version_history_lock().maintenance(&self.tree.tree_config().path, self.numbers.get())?;
-        let mut tables = Arc::new(Tables::latest(&self.tree));
-        let mut status = self.status.lock();
-        // Another thread may have shown later ones.
-        if status.view.tables.number <= tables.number {
-            let new = tables.sizes.iter().filter(|(id, _)| !status.view.tables.sizes.contains_key(id));
-            status.written += new.map(|(_, bytes)| bytes).sum::<u64>();
-            std::mem::swap(&mut status.view.tables, &mut tables);
-        }
-        change(&mut status);
-        // Readers do not wait while files are deleted.
-        drop(status);
-        drop(tables);
-        Ok(())
-    }
-
-    /// Tells a simulated disk that the tables were synced.
-    #[cfg_attr(not(simulated), expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "see above"))]
-    fn synced(&self) -> std::io::Result<()> {
-        #[cfg(simulated)]
-        muster_cluster::world::disk::synced(self.dir.parent().unwrap_or(&self.dir))?;
-        Ok(())
-    }
-
-    /// Does one kind of work whenever there is some, until the engine is closed or fails.
-    #[cfg(not(simulated))]
-    fn work(&self, step: fn(&Self) -> lsm_tree::Result<bool>) {
-        let mut seen = 0;
-        loop {
-            {
-                let mut status = self.status.lock();
-                while status.changes == seen && !status.closed {
-                    self.changed.wait(&mut status);
-                }
-                if status.closed || status.failed.is_some() {
-                    return;
-                }
-                seen = status.changes;
-            }
-            // An error is kept for the next batch.
-            let _: Result<_, _> = self.step(|| step(self));
-        }
-    }
-
-    /// Runs a step on the disk. After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
-    fn step(&self, step: impl FnOnce() -> lsm_tree::Result<bool>) -> Result<bool, StateError> {
-        let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
-        let mut status = self.status.lock();
-        match done {
-            Ok(false) => Ok(false),
-            Ok(true) => {
-                self.note_change(&mut status);
-                Ok(true)
-            }
-            Err(error) => {
-                let error = self.error(&error);
-                self.note_change(&mut status);
-                Err(status.failed.get_or_insert(error).clone())
-            }
-        }
-    }
-
-    /// Waits until a thread has done something.
-    #[cfg(not(simulated))]
-    fn wait(&self, status: &mut MutexGuard<'_, Status>) {
-        self.changed.wait(status);
-    }
-
-    /// Does the work of the threads.
-    #[cfg(simulated)]
-    fn wait(&self, status: &mut MutexGuard<'_, Status>) {
-        MutexGuard::unlocked(status, || while self.step(|| Ok(self.flush()? || self.merge_some()?)) == Ok(true) {});
-    }
-
-    fn error(&self, error: &lsm_tree::Error) -> StateError {
-        let what_to_do = match error {
-            lsm_tree::Error::Io(error) => {
-                let cause = IoCause::of(error);
-                if cause == IoCause::Space {
-                    self.ran_out.store(true, Relaxed);
-                }
-                format!("{cause}, then restart the node")
-            }
-            _ => REPLACE.to_owned(),
-        };
-        StateError(format!("{}: the state engine failed: {error:?}; {what_to_do}", self.dir.display()))
-    }
-}
-
-/// All batches up to a moment.
-pub(in crate::storage) struct Snapshot {
-    shared: Arc<Shared>,
-    view: View,
-}
-
-impl Snapshot {
-    pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
-        self.view.get(row).map_err(|error| self.shared.error(&error))
-    }
-
-    /// Rows in order. They stay as they are after the snapshot was dropped.
-    pub(in crate::storage) fn range<'a>(&self, range: impl RangeBounds<&'a [u8]>) -> RowIter {
-        let owned = |bound: Bound<&&[u8]>| bound.map(|row| Slice::from(*row));
-        self.iter((owned(range.start_bound()), owned(range.end_bound())))
-    }
-
-    /// The rows of a half-open range.
-    pub(super) fn within(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
-        self.range(&range.start[..]..&range.end[..])
-    }
-
-    /// Rows that begin with these bytes.
-    pub(in crate::storage) fn prefix(&self, prefix: &[u8]) -> RowIter {
-        self.iter(prefix_to_range(prefix))
-    }
-
-    fn iter(&self, range: Range) -> RowIter {
-        RowIter { rows: self.view.range(range), shared: self.shared.clone() }
-    }
-}
-
-/// Rows and their values.
-pub(in crate::storage) struct RowIter {
-    rows: ViewRows,
-    shared: Arc<Shared>,
-}
-
-impl Iterator for RowIter {
-    type Item = Result<(Slice, Slice), StateError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        Some(self.rows.next()?.map_err(|error| self.shared.error(&error)))
     }
 }
 

@@ -1,0 +1,58 @@
+//! Consistent reads of the engine's rows.
+
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lsm_tree::Slice;
+use lsm_tree::range::prefix_to_range;
+
+use super::background::Shared;
+use crate::storage::state::StateError;
+use crate::storage::state::view::{Range, View, ViewRows};
+
+/// All batches up to a moment.
+pub(in crate::storage) struct Snapshot {
+    pub(super) shared: Arc<Shared>,
+    pub(super) view: View,
+}
+
+impl Snapshot {
+    pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+        self.view.get(row).map_err(|error| self.shared.error(&error))
+    }
+
+    /// Rows in order. They stay as they are after the snapshot was dropped.
+    pub(in crate::storage) fn range<'a>(&self, range: impl RangeBounds<&'a [u8]>) -> RowIter {
+        let owned = |bound: Bound<&&[u8]>| bound.map(|row| Slice::from(*row));
+        self.iter((owned(range.start_bound()), owned(range.end_bound())))
+    }
+
+    /// The rows of a half-open range.
+    pub(in crate::storage::state) fn within(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
+        self.range(&range.start[..]..&range.end[..])
+    }
+
+    /// Rows that begin with these bytes.
+    pub(in crate::storage) fn prefix(&self, prefix: &[u8]) -> RowIter {
+        self.iter(prefix_to_range(prefix))
+    }
+
+    fn iter(&self, range: Range) -> RowIter {
+        RowIter { rows: self.view.range(range), shared: self.shared.clone() }
+    }
+}
+
+/// Rows and their values.
+pub(in crate::storage) struct RowIter {
+    rows: ViewRows,
+    shared: Arc<Shared>,
+}
+
+impl Iterator for RowIter {
+    type Item = Result<(Slice, Slice), StateError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some(self.rows.next()?.map_err(|error| self.shared.error(&error)))
+    }
+}
