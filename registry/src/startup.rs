@@ -20,7 +20,7 @@ use crate::registry::Registry;
 use crate::store::{self, StoreError};
 
 const LIMITS: Limits = Limits {
-    // A renewal costs microseconds, and the second answers while the first waits for the sync of a founding.
+    // A renewal costs microseconds. The second worker answers while the first worker syncs a founding to the disk.
     workers: Some(2),
     connections_per_worker: 25_600,
     own_files: 64,

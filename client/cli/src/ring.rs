@@ -288,7 +288,7 @@ fn state(is_alive: bool) -> &'static str {
     if is_alive { "alive" } else { "away" }
 }
 
-/// The ring in one line. There must be one.
+/// The ring in one line. The ring must exist.
 pub(crate) fn summary(ring: &Layout) -> String {
     let copies =
         output::count(ring.copies.min(ring.nodes.iter().filter(|node| node.target > 0).count()), "copy", "copies");
@@ -309,7 +309,7 @@ pub(crate) fn small_zones(ring: &Layout) -> Option<String> {
     let average = owners.iter().map(|node| node.target).sum::<usize>() / owners.len().max(1);
     // Rounding makes a difference of one or two slots.
     let is_small = |node: &&&RingNode| node.target > average + (average / 10).max(2);
-    // A node without a zone is one of its own.
+    // A node without a zone counts as a zone of its own.
     let zone = |node: &&RingNode| if node.zone.is_empty() { node.name.clone() } else { node.zone.clone() };
     let small: BTreeSet<String> = owners.iter().filter(is_small).map(zone).collect();
     let names = output::escaped(Vec::from_iter(small).join(", ").as_bytes());

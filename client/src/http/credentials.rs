@@ -32,7 +32,7 @@ pub struct Credentials {
     pub registry_token: Option<PathBuf>,
 }
 
-/// The proof of a user.
+/// The credentials of a user.
 #[derive(Clone)]
 pub enum Login {
     /// The name and the password.

@@ -46,7 +46,7 @@ impl Registry {
         Self::with_credentials(url, &Credentials::default())
     }
 
-    /// The same for a registry that needs TLS or a token.
+    /// A client for a registry that needs TLS or a token.
     pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
         let transport = Transport::new(Self::TIMEOUT, credentials, Some(url))?;
         Ok(Self::over(transport.endpoint(url)?, transport))

@@ -40,7 +40,7 @@ impl Election {
         self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_PER_VOTE))
     }
 
-    /// The same for the next heartbeat of the leader.
+    /// How long a node waits for the next heartbeat of the leader.
     pub(super) fn wait_for_leader(&self, usual: Duration) -> Duration {
         self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_OF_SILENCE))
     }

@@ -71,7 +71,7 @@ impl std::fmt::Debug for Options {
 pub struct Limits {
     /// Connections that have not sent their preface yet: 64 by default. A further connection replaces the oldest one.
     pub handshakes: usize,
-    /// The same for one IP address: 16 by default.
+    /// The limit of handshakes for one IP address: 16 by default.
     pub handshakes_per_address: usize,
     /// How long a preface or its answer may take: 2 s by default. That is enough to repeat one lost packet.
     pub handshake_timeout: Duration,

@@ -23,7 +23,7 @@ impl Config {
         Self { cluster: cluster.into(), parameters: Parameters::LAN }
     }
 
-    /// The same with other parameters.
+    /// This configuration with other parameters.
     #[cfg(any(feature = "sim", feature = "fuzzing"))]
     #[must_use]
     pub fn with(self, parameters: Parameters) -> Self {

@@ -165,9 +165,9 @@ pub struct Status {
     pub learners: Vec<Replica>,
     /// How many more voters may fail before writes stop.
     pub failures_tolerated: u32,
-    /// Disk figures.
+    /// Disk metrics.
     pub disk: Disk,
-    /// Peer stream figures, one for each peer.
+    /// Metrics of the stream to each peer.
     pub network: Vec<Link>,
 }
 
@@ -194,7 +194,7 @@ pub struct Replica {
     pub snapshot_percent: Option<u8>,
 }
 
-/// Disk figures of a node.
+/// Disk metrics of a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Disk {
@@ -216,7 +216,7 @@ pub struct Disk {
     pub sync_ms_p99: f64,
     /// Whether the node refuses writes because the disk is full.
     pub full: bool,
-    /// For how many milliseconds the disk has not responded; `null` if it responds. The other figures are older than
+    /// For how many milliseconds the disk has not responded; `null` if it responds. The other metrics are older than
     /// that.
     pub stalled_ms: Option<u64>,
 }
@@ -285,7 +285,7 @@ pub struct ActivitySample {
     /// The mean time in which this node answered writes, in milliseconds; `null` if there were none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub write_ms: Option<f64>,
-    /// The same for reads, except for those that waited for a change.
+    /// The mean time of a read in milliseconds, without the reads that waited for a change.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub read_ms: Option<f64>,
     /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.

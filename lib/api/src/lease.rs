@@ -121,7 +121,7 @@ pub struct Acquire {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
-    /// The same as UTF-8 text.
+    /// The value as UTF-8 text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }

@@ -172,24 +172,24 @@ pub struct TxnAnswer {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum OperationResult {
-    /// Of a put.
+    /// The result of a put.
     Put {
         /// Whether the key was absent before.
         created: bool,
     },
-    /// Of a delete.
+    /// The result of a delete.
     Delete {
         /// Whether the key existed.
         existed: bool,
     },
-    /// Of a prefix delete.
+    /// The result of a prefix delete.
     DeletePrefix {
         /// How many keys were deleted.
         deleted: u64,
     },
-    /// Of a get; `null` if the key is absent.
+    /// The result of a get; `null` if the key is absent.
     Get(Option<Item>),
-    /// Of a list.
+    /// The result of a list.
     List(Page),
 }
 

@@ -60,14 +60,14 @@ impl Client {
         response.ok_or_else(|| Status::new(Code::Internal, "the call ended without a response"))
     }
 
-    /// Begins a call with one request. The errors are the same.
+    /// Begins a call with one request. It fails like [`Self::call`].
     pub async fn ask(&self, method: Method, request: &impl Message) -> Result<Stream, Status> {
         let mut stream = self.open(method).await?;
         stream.send_bytes(grpc::frame(request), true);
         Ok(stream)
     }
 
-    /// Begins a call. The errors are the same.
+    /// Begins a call. It fails like [`Self::call`].
     pub async fn open(&self, method: Method) -> Result<Stream, Status> {
         let request = Request::post([&self.origin, method.grpc_path()].concat()).body(());
         let mut request = request.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;

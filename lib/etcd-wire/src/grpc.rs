@@ -5,6 +5,8 @@
 //! data       for each message: u8 compressed, u32 length (big-endian), protobuf
 //! trailers   grpc-status, grpc-message; only in a response
 //! ```
+//!
+//! This module uses `h2` directly, because a call through tonic cost 1.5 times as much.
 
 use std::future::poll_fn;
 use std::time::Duration;

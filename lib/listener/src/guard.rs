@@ -28,7 +28,7 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Of a server that listens on `address` and is also called by `names`.
+    /// The guard of a server that listens on `address` and is also called by `names`.
     pub(crate) fn new(address: SocketAddr, names: &[String]) -> Self {
         let names = || names.iter().cloned().chain(["localhost".to_owned()]).collect();
         Self { names: address.ip().to_canonical().is_loopback().then(names) }

@@ -25,7 +25,7 @@ const CONNECTION_WINDOW: u32 = 1 << 20;
 const MAX_HEAD: u32 = 64 << 10;
 /// The budget of open calls, including watches.
 const MAX_CALLS: usize = 1 << 16;
-/// The same for connections that are not [trusted](Peer::trust).
+/// The budget of open calls on connections that are not [trusted](Peer::trust).
 const MAX_UNTRUSTED_CALLS: usize = 1_024;
 /// Each connection may have four calls outside of the budgets. So it can always log in or check the server's health.
 const FREE_CALLS: usize = 4;

@@ -78,7 +78,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// So many bytes were read.
+    /// Notes that the server has read bytes from the connection.
     pub(crate) fn read(&self, bytes: usize) {
         self.unanswered.set(self.unanswered.get() + bytes as u64);
         self.allowance.set(self.allowance.get().saturating_sub(bytes as u64));
@@ -87,7 +87,7 @@ impl Progress {
         }
     }
 
-    /// Something was written.
+    /// Notes that the server has written to the connection.
     pub(crate) fn wrote(&self) {
         self.unanswered.set(0);
         self.enter(Phase::Resting);
@@ -109,7 +109,7 @@ impl Progress {
         }
     }
 
-    /// So many calls of HTTP/2 are open.
+    /// Sets the number of open HTTP/2 calls.
     pub(crate) fn set_calls(&self, calls: usize) {
         self.calls.set(Some(calls));
     }
@@ -122,7 +122,7 @@ impl Progress {
         self.peer.get().is_some_and(|peer| peer.is_trusted())
     }
 
-    /// Waits until it is to be closed.
+    /// Waits until the connection must be closed.
     pub(crate) fn given_up(&self) -> impl Future<Output = ()> {
         poll_fn(|cx| {
             self.waits(cx);
@@ -130,7 +130,7 @@ impl Progress {
         })
     }
 
-    /// Whether it is to be closed.
+    /// Whether the connection must be closed.
     pub(crate) fn is_given_up(&self) -> bool {
         self.given_up.get() || self.unanswered.get() > self.most_unanswered
     }
@@ -198,7 +198,7 @@ pub(crate) struct Watch {
     asking: u32,
     stuck: u32,
     most_unanswered: u64,
-    /// So many connections at most, or room is made.
+    /// From this number of connections on, the worker closes some to make room.
     room: usize,
     /// With so many connections, the worker accepts no more.
     capacity: usize,

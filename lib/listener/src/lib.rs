@@ -68,13 +68,13 @@ pub struct Site {
     pub names: Vec<String>,
     /// Headers of every response of the routes.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// With it, clients must use TLS.
+    /// If this is set, clients must use TLS.
     pub tls: Option<Tls>,
-    /// With it, all requests except health checks and `/metrics` need `Authorization: Bearer` and this token.
+    /// The bearer token that all requests need, except health checks and `/metrics`.
     pub token: Option<Arc<Renewing<String>>>,
     /// Whether the service checks further credentials, and calls [`Peer::trust`] itself.
     pub has_users: bool,
-    /// Without it, the routes also get the calls of gRPC.
+    /// The handler for gRPC. Without a handler, the routes get these calls too.
     pub grpc: Option<Grpc>,
 }
 
@@ -126,7 +126,7 @@ where
         .workers(workers)
         .max_concurrent_connections(limits.connections_per_worker)
         .shutdown_timeout(limits.shutdown_seconds);
-    // Accepted sockets have it from this one.
+    // Accepted sockets inherit these options from the listening socket.
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
     SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();

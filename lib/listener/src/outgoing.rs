@@ -47,7 +47,7 @@ pub struct Outgoing {
 pub struct TooMuchUnread;
 
 impl Outgoing {
-    /// With a budget in bytes.
+    /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self { budget: Budget::new(limit), overdraft: Arc::new(Semaphore::new(1)) }
     }
@@ -60,7 +60,7 @@ impl Outgoing {
     /// Checks that a body of about so many bytes would fit now, before it is made.
     ///
     /// # Errors
-    /// When it would not.
+    /// When the body would not fit.
     pub fn has_room(&self, client: Remote, bytes: usize) -> Result<(), TooMuchUnread> {
         let fits = bytes <= LONG || self.budget.has_room(client, bytes);
         if fits { Ok(()) } else { Err(TooMuchUnread) }
@@ -79,7 +79,7 @@ impl Outgoing {
         BoxBody::new(Long { left: bytes })
     }
 
-    /// The same bytes. They count until their last part is dropped.
+    /// Returns the bytes, which count against the budget until their last part is dropped.
     ///
     /// # Errors
     /// When they do not fit the budget now.

@@ -61,7 +61,7 @@ pub struct Peer {
     pub address: Option<SocketAddr>,
     /// The common name in its certificate, which has been verified.
     pub name: Option<String>,
-    /// Why it may use only health checks.
+    /// Why the client may use only health checks.
     pub objection: Option<&'static str>,
     is_trusted: Cell<bool>,
 }

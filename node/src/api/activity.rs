@@ -31,7 +31,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Their number and their mean time in milliseconds.
+    /// Resets the tally. Returns the number of requests, and their mean time in milliseconds.
     fn take(&self) -> (f64, Option<f64>) {
         let count = self.count.swap(0, Relaxed) as f64;
         let micros = self.micros.swap(0, Relaxed) as f64;

@@ -17,7 +17,7 @@ const MAX_IN_FLIGHT: usize = 4_096;
 const MAX_WAITING: usize = 4_096;
 /// 1,024 of the requests in flight may wait for a leader before their clients are identified.
 const MAX_UNIDENTIFIED: usize = 1_024;
-/// 64 MiB of bodies that are being received or are not written yet. Four of the largest kind always fit.
+/// 64 MiB of bodies that are being received or are not written yet. Four of the largest bodies always fit.
 const BODY_BUDGET: usize = 64 << 20;
 
 /// A limit is reached. The request was not begun, and the client may send it again a little later.
@@ -82,7 +82,7 @@ impl Admission {
         if fits { Ok(self.bodies.share(client)) } else { Err(Overloaded) }
     }
 
-    /// Sets a request aside while its client sends. The number of connections bounds these.
+    /// Sets a request aside while its client sends. The number of connections bounds such requests.
     pub(crate) fn await_client(&self) -> WaitPermit<'_> {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         WaitPermit { in_flight: &self.in_flight, waiting: None }

@@ -1,11 +1,11 @@
-//! Passwords and tokens: the proofs that a client is a user.
+//! Passwords and tokens: the credentials of users.
 //!
 //! ```text
 //! token = base64(u64 end in seconds since 1970 with a bit for sliding expiry, name) . base64(HMAC-SHA-256 of that, with the user's secret)
 //! ```
 //!
-//! Every node can check a token without asking another one. A node remembers each proof for five minutes after its last
-//! use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
+//! Every node can check a token without asking another one. A node remembers credentials for five minutes after their
+//! last use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -33,22 +33,22 @@ const MAX_PASSWORD: usize = 72;
 /// The budget of logins that wait for their check. Beyond it, the node refuses them.
 const MAX_WAITING: usize = 256;
 const REMEMBERED: Duration = Duration::from_secs(300);
-/// 16,384 proofs are remembered. Beyond that, a node checks them again.
+/// A node remembers 16,384 logins. Beyond that, it checks credentials again.
 const MAX_REMEMBERED: usize = 1 << 14;
 
-/// A user whose proof was right.
+/// A user whose credentials were right.
 #[derive(Debug, Clone)]
 pub(super) struct Login {
     pub(super) name: Arc<str>,
     signer: [u8; 32],
-    /// Whether the proof was a password.
+    /// Whether the client has sent a password.
     pub(super) has_password: bool,
 }
 
-/// Checks proofs.
+/// Checks credentials.
 #[derive(Debug)]
 pub(super) struct Logins {
-    /// By a keyed hash of the proof, so that memory holds no password. The time is the end of its validity.
+    /// Logins and their expiry times. The key is a keyed hash of the credentials, so that memory holds no password.
     remembered: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
     pepper: hmac::Key,
     /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
@@ -93,7 +93,7 @@ impl Logins {
         }
     }
 
-    /// The user of a proof that was checked lately.
+    /// The user of credentials that were checked lately.
     pub(super) fn recall(&self, proof: &[u8], users: &Users) -> Option<Login> {
         let key = hmac::sign(&self.pepper, proof);
         let now = Instant::now();
@@ -106,7 +106,7 @@ impl Logins {
         Some(login.clone())
     }
 
-    /// The same for a password.
+    /// The user of a password that was checked lately.
     pub(super) fn recall_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
         // The names `a:b` and `a` could have the same proof.
         self.recall(basic_proof(name, password).as_bytes(), users).filter(|login| *login.name == *name)
@@ -182,7 +182,7 @@ impl Logins {
         let check = move || {
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
-                // This takes as long, so the time does not tell which users exist.
+                // A hash takes as long as a check, so the time does not tell which users exist.
                 None => {
                     let _: Result<_, _> = bcrypt::hash(&password, COST);
                     false

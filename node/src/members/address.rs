@@ -15,7 +15,8 @@ use crate::members::route;
 
 /// How often a node checks its address: about as often as others would declare it dead.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The same with a name to resolve. All nodes ask the same name server, and one question may become ten there.
+/// The interval if a name must be resolved.
+/// All nodes ask the same name server, and one question may become ten there.
 const ASK: Duration = Duration::from_secs(5);
 /// How long a start waits for a registry or a name server. There may be no network yet, and the address is checked
 /// again later.

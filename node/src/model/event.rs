@@ -40,8 +40,8 @@ pub struct Event {
     pub previous: Option<Versioned>,
     /// The event as `/watch` sends it, without and with `previous`. The first watch encodes it for all others.
     pub as_text: [OnceLock<Bytes>; 2],
-    /// The same for gRPC.
+    /// The encoded forms for gRPC.
     pub as_protobuf: [OnceLock<Bytes>; 2],
-    /// The same for etcd's JSON gateway.
+    /// The encoded forms for etcd's JSON gateway.
     pub as_json: [OnceLock<Bytes>; 2],
 }

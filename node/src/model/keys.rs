@@ -71,7 +71,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Of some keys.
+    /// The span that covers these keys.
     pub fn of(keys: &Keys) -> Self {
         let end = match keys {
             Keys::One(key) => Some([key, &[0][..]].concat().into()),

@@ -47,7 +47,7 @@ pub struct User {
     pub roles: BTreeSet<String>,
 }
 
-/// The proof that a client is a user.
+/// The secrets against which a node checks a user's credentials.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
     /// The bcrypt hash of the password; `None`: the user needs a certificate.
@@ -229,7 +229,7 @@ impl Permission {
         self.space == space && Span::of(&self.keys) == Span::of(keys)
     }
 
-    /// The same in Muster's API.
+    /// The permission as Muster's API shows it.
     pub fn to_json(&self) -> json::Permission {
         let keys = match (&self.keys, Span::of(&self.keys)) {
             (Keys::One(key), _) => Scope::Key(key.clone().into()),

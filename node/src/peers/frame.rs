@@ -64,10 +64,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// The same, but fails when no byte arrives for `stall`. A long frame may take longer.
+    /// Like [`Self::next`], but fails when no byte arrives for `stall`. A long frame may take longer.
     ///
     /// # Errors
-    /// The same, and `TimedOut`.
+    /// The errors of [`Self::next`], and `TimedOut`.
     pub(crate) async fn next_within<T: DeserializeOwned>(&mut self, stall: Duration) -> io::Result<Option<(u64, T)>> {
         let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, format!("the peer sent nothing for {stall:?}"));
         loop {

@@ -13,7 +13,7 @@ use uuid::Uuid;
 /// Our own nodes dial up to four times at once, both for short and for long requests. The connections before may not
 /// have ended yet.
 const PER_MEMBER: usize = 16;
-/// Enough for several hundred members on one machine. A stranger can choose its id, but not its address.
+/// Enough for several hundred members on one machine. An attacker can choose its id, but not its address.
 const PER_ADDRESS: usize = 1_024;
 /// How many connections have to come until those that ended are forgotten.
 const SWEEP_EVERY: usize = 256;

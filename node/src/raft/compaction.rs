@@ -28,7 +28,7 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    /// The same, or less on a small disk: the log gets at most half of the space that is free or that it takes now.
+    /// Lowers the sizes on a small disk: the log gets at most half of the space that is free or that it takes now.
     fn on_disk(self, log: u64, disk: &DiskState) -> Self {
         let most = log.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
         if most >= self.length() { self } else { Self { every: most - most / 2, keep: most / 2 } }

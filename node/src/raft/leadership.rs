@@ -56,7 +56,7 @@ pub(crate) struct Contact {
     started: Instant,
     /// Microseconds since `started`, plus one; 0: never.
     heard: AtomicU64,
-    /// The same for the end of the last [`GAP`].
+    /// The end of the last [`GAP`], in the same form as `heard`.
     resumed: AtomicU64,
     /// The last term whose leader has died or has named a successor.
     given_up: AtomicU64,

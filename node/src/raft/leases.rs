@@ -73,7 +73,7 @@ impl Leases {
         }
     }
 
-    /// The same, but only if this node leads.
+    /// Like [`Self::ask`], but only if this node leads.
     pub(super) async fn answer(&self, LeaseCall { id, renew }: LeaseCall) -> Result<Option<LeaseTime>, Refusal> {
         let decide = |lessor: &mut Lessor, now, _| {
             let timer = if renew { lessor.renew(id, now) } else { lessor.running(id, now) };

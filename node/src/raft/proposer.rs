@@ -85,12 +85,12 @@ impl Proposer {
         self.try_until(writes, false, deadline).await
     }
 
-    /// The same, but only if this node leads.
+    /// Like [`Self::propose`], but only if this node leads.
     pub(crate) async fn propose_here(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
         self.try_until(writes, true, deadline).await
     }
 
-    /// The same for writes from another node, which has its own time-out.
+    /// Proposes writes from another node, which has its own time-out.
     pub(super) async fn propose_forwarded(&self, writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
         self.propose_here(writes, Instant::now() + FORWARD_TIMEOUT).await
     }

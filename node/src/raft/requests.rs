@@ -52,7 +52,7 @@ impl Requests {
         self.ask_leader(AdminCall::TransferLeader(to), author, deadline).await
     }
 
-    /// Removes a live member, once others have its data. The errors are the same.
+    /// Removes a live member, once others have its data. It fails like [`Self::transfer`].
     pub async fn leave(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         let result = self.ask_leader(AdminCall::Leave(id), author, deadline).await;
         while result.is_err() && self.view.is_removed(id) && Instant::now() < deadline {
@@ -64,7 +64,7 @@ impl Requests {
         result
     }
 
-    /// Removes a dead member. The errors are the same.
+    /// Removes a dead member. It fails like [`Self::transfer`].
     pub async fn remove(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         self.ask_leader(AdminCall::Remove(id), author, deadline).await
     }

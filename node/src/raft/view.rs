@@ -27,7 +27,7 @@ use crate::storage::{DiskSpace, DiskState};
 /// 5 s: several times what gossip takes after a start to hear of every live member.
 const ACQUAINTED: Duration = Duration::from_secs(5);
 
-/// Figures of the engine.
+/// Metrics of the Raft engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Figures {
     /// The term.
@@ -213,7 +213,7 @@ impl ClusterView {
         }
     }
 
-    /// Figures now.
+    /// The present metrics of the engine.
     pub fn figures(&self) -> Figures {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -312,7 +312,7 @@ impl ClusterView {
 
     /// How many more voters may fail before writes stop, by what this node sees.
     pub fn failures_tolerated(&self) -> usize {
-        // Gossip takes some seconds longer to notice that.
+        // Gossip takes some seconds longer to notice that the majority is lost.
         if *self.activity.borrow() == Activity::NoMajority {
             return 0;
         }

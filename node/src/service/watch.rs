@@ -35,7 +35,7 @@ use crate::storage::state::{Bookmark, Piece, State};
 const ROUND: Duration = Duration::from_millis(2);
 /// 1 MiB of recent events are shared. With their encoded forms they take four to six times as much.
 const RECENT_BYTES: usize = 1 << 20;
-/// A watch takes about 64 KiB of them at a time.
+/// A watch takes about 64 KiB of events at a time.
 const BATCH_BYTES: usize = 64 << 10;
 /// Watches also share the last eight pieces that they have read themselves. After a failover, many need the same ones.
 const OLDER: usize = 8;
@@ -62,7 +62,7 @@ struct Table {
     /// The idle watches, by the length and the bytes of the prefix that their keys have in common.
     idle: BTreeMap<usize, HashMap<Bytes, Vec<u64>>>,
     position: Bookmark,
-    /// They end at the position.
+    /// The pieces that the dispatcher has read last. They end at `position`.
     recent: VecDeque<Arc<Piece>>,
     recent_bytes: usize,
     /// The last pieces that watches have read themselves, with the keys of those watches.

@@ -42,7 +42,7 @@ const GOODBYE: Duration = Duration::from_millis(400);
 
 /// How long the threads of a node may take to end. They only take that long if the disk hangs.
 const STOP: Duration = Duration::from_secs(1);
-/// The same if the node goes on, because no thread may use the data dir then.
+/// The threads get more time if the node starts again, because no thread may use the data dir then.
 const RESTART: Duration = Duration::from_secs(5);
 
 /// One thread for every two cores. A write passes half a dozen tasks one after the other, and with more threads each

@@ -28,10 +28,10 @@ pub(super) const STALLED: Duration = Duration::from_secs(1);
 /// A level of free space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
-    /// Everything.
+    /// The node takes all writes.
     #[default]
     Ok,
-    /// No new values. Deletes are taken, and so are votes and changes of the membership.
+    /// The node refuses new values. It takes deletes, votes and changes of the membership.
     Low,
     /// No entry is applied: the state engine could not be opened again after a write that found no space.
     Critical,

@@ -77,7 +77,7 @@ pub struct Storage {
     canary: Canary,
     /// Bytes of the state, as last measured.
     state_bytes: Arc<AtomicU64>,
-    /// Its lock is held while it is open.
+    /// The data dir is locked while this file is open.
     _lock: File,
 }
 
@@ -124,7 +124,7 @@ pub enum OpenError {
     Io(String),
 }
 
-/// Figures about the data dir and its disk.
+/// Metrics of the data dir and its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StorageStatus {
     /// Bytes that the log takes.
@@ -379,7 +379,7 @@ impl Storage {
         &self.dir
     }
 
-    /// Figures, up to half a second old. Touches no disk, so it returns even while the disk hangs.
+    /// The metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
     pub fn status(&self) -> StorageStatus {
         let (sync_p50, sync_p99) = self.log.sync_times();
         #[cfg(simulated)]

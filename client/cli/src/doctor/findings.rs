@@ -85,7 +85,7 @@ struct Report {
     members: Vec<Member>,
     /// The nodes that answered this command.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not, but are up (see [`up_elsewhere`]).
+    /// The nodes that did not answer, but are up (see [`up_elsewhere`]).
     up_elsewhere: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,

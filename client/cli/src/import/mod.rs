@@ -95,7 +95,7 @@ struct Copier {
 #[derive(PartialEq, Eq)]
 struct Fingerprint {
     key: Bytes,
-    /// Of its value and its lease.
+    /// The hash of the key's value and lease.
     hash: u64,
 }
 

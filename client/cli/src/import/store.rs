@@ -25,7 +25,7 @@ pub(super) const MAX_OPERATIONS: usize = 128;
 #[derive(Clone)]
 pub(super) struct Store {
     name: &'static str,
-    /// The first is in use.
+    /// The connection goes to the first URL.
     urls: Vec<String>,
     credentials: Credentials,
     connection: Option<Client>,

@@ -28,7 +28,7 @@ const MAX_BYTES: usize = 256 << 10;
 /// HTTP/2 interleaves requests in frames of 16 KiB. So later transactions would overtake a longer one.
 const LONG: usize = 15 << 10;
 
-/// What happens to a key.
+/// The kind of write that the import makes to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Create,
@@ -61,7 +61,7 @@ impl Writes {
         Self { muster, closed: Vec::new(), open: OpenTxn::default(), keys: HashSet::new(), last_created: None }
     }
 
-    /// Adds a change. If it does not fit beside the waiting ones, those are sent first.
+    /// Adds a change. If it does not fit beside the waiting changes, they are sent first.
     pub(super) async fn add(&mut self, change: Change, kv: KeyValue) -> Result<(), Failure> {
         let KeyValue { key, value, lease, create_revision, .. } = kv;
         if key.len() > MAX_STORED_KEY {

@@ -26,7 +26,7 @@ type Events = Vec<(u64, Bytes)>;
 
 /// Whole revisions.
 pub(super) struct Batch {
-    /// It comes before the other events.
+    /// A revision that is too large for memory. It comes before `events`.
     pub(super) large: Option<Box<LargeRevision>>,
     pub(super) events: Events,
 }
@@ -58,7 +58,7 @@ struct Options {
     puts: bool,
     deletes: bool,
     fragments: bool,
-    /// Events after this revision have their previous values. Those of the compaction revision count as compacted.
+    /// Events after this revision have their previous values. Earlier values count as compacted.
     previous_after: Option<u64>,
 }
 

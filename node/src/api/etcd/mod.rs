@@ -61,7 +61,7 @@ const MAX_HEALTH_WATCHES: usize = 4_096;
 /// The state of this API on a node.
 #[derive(Debug)]
 pub(super) struct Etcd {
-    /// Of the client ports of all members.
+    /// The URL scheme of the client ports of all members.
     scheme: &'static str,
     counts: Arc<range::Counts>,
     health_watches: Budget,
@@ -101,7 +101,7 @@ pub(super) enum Reply {
     Many(Responses),
 }
 
-/// A call that was let in.
+/// A call whose client is authenticated.
 #[derive(Clone)]
 struct Call {
     app: Arc<AppState>,
@@ -147,8 +147,8 @@ fn level(method: Method) -> Level {
     }
 }
 
-/// Answers a call, and counts it. `read` gets the length limit of a request. It runs only once the client is let in, and
-/// returns what must stay reserved until the call is answered.
+/// Answers a call, and counts it. `read` gets the length limit of a request. It runs only once the client is admitted,
+/// and returns what must stay reserved until the call is answered.
 pub(super) async fn answer<R>(
     app: &Arc<AppState>,
     head: Head<'_>,
@@ -363,12 +363,12 @@ impl Call {
         self.app.outgoing.counted(self.caller.address, self.codec.encode(response)).map(Reply::One).map_err(unread)
     }
 
-    /// The same for a call that has changed nothing.
+    /// Like [`Self::one`], for a call that has changed nothing.
     fn read(&self, response: &impl Message) -> Result<Reply, Status> {
         self.one(response).map_err(|_| Status::OVERLOADED)
     }
 
-    /// A stream of responses. A long one waits until the client has room for it.
+    /// A stream of responses. A long response waits until the client has room for it.
     fn many<M: Message + 'static>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
         let codec = self.codec;
         let address = self.caller.address;

@@ -56,7 +56,7 @@ impl<'a> Query<'a> {
         self.bytes(name).map(|bytes| bound(name, bytes.into_owned().into())).transpose()
     }
 
-    /// Takes the same for the ring, whose keys are UTF-8.
+    /// Like [`Self::key`], for the ring, whose keys are UTF-8.
     pub(super) fn ring_key(&mut self, name: &str) -> Result<Option<String>, ApiError> {
         self.key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
     }

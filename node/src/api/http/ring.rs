@@ -104,7 +104,7 @@ fn prefers_parts(request: &HttpRequest) -> bool {
 
 /// The values as clients of Riak know them: each is a part of a `multipart/mixed` message, with its own `Content-Type`.
 fn parts(versions: &[Version]) -> HttpResponse {
-    // No value contains it, because it is chosen at random after they were written.
+    // No value contains the boundary, because it is chosen at random after the values were written.
     let boundary = Uuid::new_v4().simple().to_string();
     let mut body = Vec::new();
     for version in versions {

@@ -97,7 +97,7 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
         let gossip_says = !voters.contains(&id) && entry.is_some_and(|entry| entry.state == MemberState::Alive);
         let silent_for = silent_for(&id);
         let alive = id == cluster.me() || silent_for < cluster.lately || gossip_says;
-        // The same holds for its death: a node whose disk hangs still answers gossip.
+        // Only acknowledgements show a voter's death, too: a node whose disk hangs still answers gossip.
         let gone = voters.contains(&id) || entry.is_none_or(|entry| !entry.state.is_live());
         let life = if alive {
             memory.dead.remove(&id);
@@ -109,7 +109,7 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
         };
         let elsewhere = entry.is_some_and(|entry| entry.card.is_of_another(cluster.cluster_id()));
         let duplicate = entry.is_some_and(|entry| entry.duplicate);
-        // A node that is only late must not go before others have its data.
+        // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
         let failed = id != cluster.me() && entry.is_none_or(|entry| !entry.state.is_live());
         let removed = if failed { cluster.is_removed(id) } else { cluster.may_go(id) };
         // If two nodes run under one identity, neither is added as long as both run. A member is not removed for that,

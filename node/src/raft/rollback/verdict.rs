@@ -70,12 +70,12 @@ impl Round {
     }
 }
 
-/// What follows.
+/// The result of the check whether this node may vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Not yet; for people.
+    /// The node may not vote yet. The text gives the reason.
     Wait(String),
-    /// It may vote. With a warning if only a time limit allows it.
+    /// The node may vote. There is a warning if only a time limit allows it.
     Vote(Option<String>),
     /// The disk was rolled back; for people.
     RolledBack(String),
@@ -318,7 +318,7 @@ mod tests {
         assert!(!removed(&[]), "no answer");
         assert!(!removed(&[(a, says(true))]), "one of two others");
         assert!(!removed(&[(a, says(true)), (b, says(false))]));
-        assert!(!removed(&[(stranger, says(true)), (a, says(true))]), "the answer of a stranger does not count");
+        assert!(!removed(&[(stranger, says(true)), (a, says(true))]), "the answer of a non-member does not count");
         assert!(removed(&[(a, says(true)), (b, says(true))]));
         // Since this node's log ends, only one of them votes.
         let later = PeerRecord { membership_index: Some(7), voters: vec![a], ..says(true) };

@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 
 use crate::storage::state::Progress;
 
-/// By revision and order of arrival.
+/// The waiting reads, by revision and order of arrival.
 type Waiting = BTreeMap<(u64, u64), oneshot::Sender<()>>;
 
 /// The waiting reads.

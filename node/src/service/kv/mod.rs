@@ -63,7 +63,7 @@ pub struct Keyspace {
     /// The tasks that clean up after calls. They run on `runtime`, which outlives the threads of the client port.
     cleanups: TaskTracker,
     runtime: Handle,
-    /// Of this node, for writes that came without a session or a key.
+    /// This node's own session, for writes that came without a session or a key.
     session: Arc<Session>,
     arrivals: Arrivals,
     /// The number of requests that pause before they try again.

@@ -148,7 +148,7 @@ pub(crate) struct Found {
     pub(crate) record: Record,
     /// How many owners certainly have them.
     pub(crate) copies: usize,
-    /// How many there are.
+    /// How many owners the key has.
     pub(crate) owners: usize,
 }
 
@@ -158,7 +158,7 @@ pub(crate) enum RingError {
     /// Too few owners have answered.
     #[error("{0}")]
     TooFew(String),
-    /// The same for a write that some owners may have.
+    /// Too few owners have answered a write, but some owners may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
     /// The key has too many concurrent values.

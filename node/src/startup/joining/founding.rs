@@ -83,7 +83,7 @@ impl Joining {
         }
     }
 
-    /// The same without a registry.
+    /// Decides about the founding when this node has no registry.
     async fn without_registry(&self, claimed: Option<Uuid>, was_member: bool) -> Result<Option<Uuid>, StartError> {
         let names_peers = !self.context.flags.join.is_empty();
         let supports = self.context.with_identity(|identity| identity.supports()).await;

@@ -31,7 +31,7 @@ pub(super) struct Extent {
     pub(super) offsets: Vec<u64>,
     /// End of the last entry, or a later offset.
     pub(super) end: u64,
-    /// Index of the first.
+    /// Index of the first entry.
     pub(super) first: u64,
 }
 

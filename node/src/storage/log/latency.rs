@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Ten of them lie above the 99th percentile.
+/// The number of sync times that are kept. Ten of them lie above the 99th percentile.
 const KEPT: usize = 1024;
 
 /// The last syncs, in microseconds.

@@ -311,7 +311,7 @@ impl Log {
         let state = self.shared.state.lock();
         let ready = if is_full {
             let left = state.index.current().map_or(0, |segment| segment.size - segment.end);
-            // Some stays for truncations, and for what this node appends if it comes to lead.
+            // Some space stays free for truncations, and for the entries that this node appends as a new leader.
             (left + spares.count() * spares.size).min(spares.size).saturating_sub(spares.size / 16)
         } else {
             spares.size

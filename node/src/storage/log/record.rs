@@ -39,7 +39,7 @@ pub(super) struct Brand {
     pub(super) salt: u64,
 }
 
-/// The bits that a record has left. A segment of guesses does not hit them.
+/// The salt fills the spare bits of a record's header. A client cannot hit it, even with a whole segment of guesses.
 pub(super) const SALT_BITS: u32 = 56;
 
 /// A record without its payload.

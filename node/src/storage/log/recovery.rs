@@ -44,7 +44,7 @@ struct Candidate {
     checksum: u32,
 }
 
-/// Reads the segments in `dir`. `size`: that of new segments.
+/// Reads the segments in `dir`. `size` is the size of new segments.
 pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered, OpenError> {
     let mut spares = Vec::new();
     let mut misfits = Vec::new();
@@ -187,7 +187,7 @@ fn check_tail(
     let mut torn =
         behind == Behind::SameGroup || record::resembles(bytes.get(at..).unwrap_or_default(), header.brand.generation);
     // A partly written record may have no generation yet. In a segment that is used for the first time, any other byte
-    // than zero is one.
+    // than zero belongs to such a record.
     torn |= header.brand.generation == 1 && bytes.get(at..).is_some_and(|rest| rest.iter().any(|&byte| byte != 0));
     let length = bytes.len() as u64;
     let repaired = (|| {
@@ -219,7 +219,7 @@ enum Behind {
     Nothing,
     /// They were written together with the bad record, or in its place.
     SameGroup,
-    /// One was written after the bad record had been synced.
+    /// A good record was written after the bad record had been synced.
     Later,
 }
 

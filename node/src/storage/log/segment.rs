@@ -49,7 +49,7 @@ pub(super) enum Found {
     Blank,
     /// A header of a newer release, with its version.
     Newer(u16),
-    /// Neither.
+    /// Neither a valid header nor zeros.
     Damaged,
 }
 

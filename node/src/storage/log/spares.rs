@@ -220,7 +220,7 @@ impl Spares {
         });
     }
 
-    /// A full disk needs the space of the others.
+    /// A full disk needs the space of all spare segments but one.
     fn kept(&self) -> usize {
         if self.disk.state().space == DiskSpace::Ok { KEPT } else { 1 }
     }

@@ -109,7 +109,7 @@ struct Waiting {
     batch: Batch,
     /// By key, the last record and its index.
     records: HashMap<RingKey, (u64, Record)>,
-    /// One for each [`HashRange`].
+    /// One sum for each [`HashRange`].
     digests: Vec<RangeSum>,
     /// How often the digests were discarded.
     discards: u64,
@@ -246,7 +246,7 @@ impl RingStore {
         self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(failed)
     }
 
-    /// The record of a key, as far as it is on the disk. That of an unknown key is the default.
+    /// The record of a key, as far as it is on the disk. An unknown key has the default record.
     ///
     /// # Errors
     /// When the disk fails.
@@ -254,7 +254,7 @@ impl RingStore {
         self.shared.get(key)
     }
 
-    /// The same with merges that are not on the disk yet.
+    /// The record of a key, including merges that are not on the disk yet.
     ///
     /// # Errors
     /// When the disk fails.
@@ -286,7 +286,7 @@ impl RingStore {
     /// Like [`Self::merge`], but only if the record covers everything that this node has, and if its write is new here.
     ///
     /// # Errors
-    /// Those of [`Self::merge`].
+    /// The errors of [`Self::merge`].
     pub fn offer(&self, key: RingKey, record: &Record, attempt: Attempt) -> Result<Offer, StateError> {
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;

@@ -25,7 +25,7 @@ const PREFIX: usize = 17;
 /// A parsed frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame<'a> {
-    /// The first, of this format version.
+    /// The first frame, with the version of the format.
     Head(u16),
     /// Rows, as they stand.
     Rows(&'a [u8]),

@@ -56,7 +56,7 @@ pub struct SnapshotView {
 
 /// Reads a view as frames.
 pub struct SnapshotReader {
-    /// Its directory must stay.
+    /// Keeps the engine's directory from being deleted.
     _generation: Arc<Generation>,
     rows: RowIter,
     /// A row that did not fit into the last frame.
@@ -83,7 +83,7 @@ pub struct SnapshotWriter {
     events: Arc<EventLog>,
     /// The address after the events so far, if there were any.
     events_end: Option<u64>,
-    /// Bytes that it leaves free.
+    /// Bytes that the writer leaves free on the disk.
     spared: u64,
     frames: u64,
     last_key: Vec<u8>,

@@ -108,7 +108,7 @@ impl Cache {
         }
     }
 
-    /// Everything was changed.
+    /// Drops all rows, and voids all tickets.
     pub(super) fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();

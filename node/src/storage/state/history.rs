@@ -149,8 +149,9 @@ impl State {
         (events.bytes() > limit.saturating_add(slack)).then(|| events.revision_keeping(limit - limit / 8)).flatten()
     }
 
-    /// The same for the applier, which cannot wait for [`Self::delete_history`]. Deletes of large values write events
-    /// far faster than the log grows, and a full disk takes them too. Its reserve has room for four segments.
+    /// Like [`Self::too_old`], for the applier, which cannot wait for [`Self::delete_history`].
+    /// Deletes of large values write events far faster than the log grows, and a full disk takes them too.
+    /// The disk's reserve has room for four segments.
     pub(super) fn far_too_old(&self) -> Option<u64> {
         self.too_old(4 * SEGMENT + self.history_limit.load(Ordering::Relaxed) / 8)
     }

@@ -23,7 +23,7 @@ const STEP: usize = 512 << 10;
 /// 2 MiB when writes would soon have to wait, so that a disk with slow syncs keeps up.
 const HURRIED_STEP: usize = 2 << 20;
 
-/// A disk that takes longer hangs.
+/// The longest pause after a step. If a step takes longer than this, the disk hangs.
 const MAX_REST: Duration = Duration::from_secs(1);
 
 /// The state that all flushes and merges of an engine share.
@@ -42,7 +42,7 @@ pub(super) struct Steps {
     pace: Arc<Pace>,
     bytes: usize,
     began: Instant,
-    /// The same on the clock of the file system.
+    /// When the step began, on the clock of the file system.
     since: SystemTime,
 }
 

@@ -23,7 +23,7 @@ pub(in crate::storage) fn applied(generation: &Generation) -> Result<Applied, St
     parse_applied(generation, row(generation, APPLIED)?)
 }
 
-/// The same from its row, if there is one.
+/// Parses the row that says how far the log was applied. An empty state has no such row.
 pub(super) fn parse_applied(generation: &Generation, row: Option<Bytes>) -> Result<Applied, StateError> {
     row.map_or_else(|| Some(Applied::default()), |row| rows::parse_applied(&row))
         .ok_or_else(|| generation.unreadable(APPLIED))

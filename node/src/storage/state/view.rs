@@ -38,7 +38,7 @@ pub(super) struct Memtable {
 
 /// A set of tables. Their files are deleted after the last reader.
 pub(super) struct Tables {
-    /// Later sets have higher ones.
+    /// Later sets have higher numbers.
     pub(super) number: u64,
     pub(super) sizes: HashMap<TableId, u64>,
     pub(super) bytes: u64,
@@ -52,7 +52,7 @@ pub(super) struct Tables {
 impl Tables {
     pub(super) fn latest(tree: &AnyTree) -> Self {
         let tables = tree.current_version();
-        // At least as new. The tree's own memtable stays empty.
+        // This version is at least as new as `tables`. The tree's own memtable stays empty.
         let all = tree.get_version_history_lock().latest_version();
         Self {
             number: tables.id(),
@@ -147,7 +147,7 @@ impl Iterator for MemoryRows {
         let start = self.range.0.as_ref().map(|row| &row[..]);
         let end = self.range.1.as_ref().map(|row| &row[..]);
         let firsts = self.memtables.iter().filter_map(|memtable| memtable.rows.range::<_, [u8]>((start, end)).next());
-        // Of equal rows, the first.
+        // If both memtables have a row, the first memtable wins.
         let (row, value) = firsts.min_by_key(|(row, _)| *row).map(|(row, value)| (row.clone(), value.clone()))?;
         self.range.0 = Bound::Excluded(row.clone());
         Some((row, value))

@@ -53,7 +53,7 @@ pub(super) struct Shared {
     pub(super) status: Mutex<Status>,
     /// Notified of every change of `status.changes`, and at the end.
     pub(super) changed: Condvar,
-    /// Held by a merge. Another one would take the same tables.
+    /// Held by a merge. A second merge would take the same tables.
     pub(super) merging: Mutex<()>,
     pub(super) cache_bytes: u64,
     /// A write found no space.
@@ -75,7 +75,7 @@ pub(super) struct Status {
     pub(super) written: u64,
     /// Batches that [`super::Engine::flush`] waits for. They are flushed even if the memtable is small.
     pub(super) wanted: u64,
-    /// Counts what may be work for the threads.
+    /// Counts the changes that may give the threads work.
     pub(super) changes: u64,
     pub(super) failed: Option<StateError>,
     pub(super) closed: bool,
@@ -105,7 +105,8 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Writes the memtable into tables if it is full, or if [`super::Engine::flush`] waits for that. Returns false if not.
+    /// Writes the memtable into tables if it is full, or if [`super::Engine::flush`] waits for that.
+    /// Returns false if not.
     pub(super) fn flush(&self) -> lsm_tree::Result<bool> {
         let (rows, batches) = {
             let mut status = self.status.lock();
@@ -168,7 +169,7 @@ impl Shared {
         self.tree.get_version_history_lock().maintenance(&self.tree.tree_config().path, self.numbers.get())?;
         let mut tables = Arc::new(Tables::latest(&self.tree));
         let mut status = self.status.lock();
-        // Another thread may have shown later ones.
+        // Another thread may have shown later tables.
         if status.view.tables.number <= tables.number {
             let new = tables.sizes.iter().filter(|(id, _)| !status.view.tables.sizes.contains_key(id));
             status.written += new.map(|(_, bytes)| bytes).sum::<u64>();
@@ -209,7 +210,8 @@ impl Shared {
         }
     }
 
-    /// Runs a step on the disk. After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
+    /// Runs a step on the disk.
+    /// After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
     pub(super) fn step(&self, step: impl FnOnce() -> lsm_tree::Result<bool>) -> Result<bool, StateError> {
         let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
         let mut status = self.status.lock();

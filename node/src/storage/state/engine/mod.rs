@@ -188,7 +188,7 @@ impl Engine {
         self.shared.events.is_calm() && !self.shared.status.lock().must_wait(self.shared.cache_bytes)
     }
 
-    /// The history of the keys. That of the ring stays empty.
+    /// The history of the keys. The ring's engine keeps no history, so its event log stays empty.
     pub(in crate::storage) fn events(&self) -> &Arc<EventLog> {
         &self.shared.events
     }
