@@ -45,7 +45,7 @@ const TARGETS: &[(fuzz::Target, Samples)] = &[
     (("request", request), request_samples),
     (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
     (("etcd_request", etcd::fuzz::request), etcd::fuzz::request_samples),
-    (("proof", etcd::fuzz::proof), etcd::fuzz::proof_samples),
+    (("credentials", etcd::fuzz::credentials), etcd::fuzz::credentials_samples),
     (("backup", restore::fuzz::backup), restore::fuzz::backup_samples),
     (("etcd_snapshot", restore::fuzz::etcd_snapshot), restore::fuzz::etcd_snapshot_samples),
 ];

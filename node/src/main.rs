@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use log::error;
-use muster_node::flags::{Command, Flags};
+use muster_node::flags::{Flags, NodeCommand};
 
 /// The C library's allocator keeps freed memory of short bursts and contends between worker threads.
 #[global_allocator]
@@ -29,8 +29,8 @@ fn main() -> ExitCode {
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info);
     match &flags.command {
-        Some(Command::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
-        Some(Command::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
+        Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
+        Some(NodeCommand::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
         None => exit(muster_node::startup::run(flags)),
     }
 }

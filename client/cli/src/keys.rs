@@ -29,7 +29,7 @@ use crate::output::{self, Format};
 two lines, `plain` and a key. Then run `muster keys use NAME` and `muster keys remove plain`.")]
 pub(crate) struct Keys {
     #[command(subcommand)]
-    command: Command,
+    command: KeysCommand,
 
     /// A file with at least one key that the members accept, in the same format as for the nodes
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_KEYS_FILE")]
@@ -45,7 +45,7 @@ pub(crate) struct Keys {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum KeysCommand {
     /// Print a new key
     Generate,
     /// List the keys of each member. A member encrypts with its first key
@@ -70,11 +70,11 @@ enum Command {
 impl Keys {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let change = match &self.command {
-            Command::Generate => return Ok(output::line(&encode_key(&Key::new(rand::random())))?),
-            Command::List => None,
-            Command::Add { key } => Some(Change::Add(entry(key.as_deref())?)),
-            Command::Use { name } => Some(Change::Use(named(name)?)),
-            Command::Remove { name } => Some(Change::Remove(named(name)?)),
+            KeysCommand::Generate => return Ok(output::line(&encode_key(&Key::new(rand::random())))?),
+            KeysCommand::List => None,
+            KeysCommand::Add { key } => Some(Change::Add(entry(key.as_deref())?)),
+            KeysCommand::Use { name } => Some(Change::Use(named(name)?)),
+            KeysCommand::Remove { name } => Some(Change::Remove(named(name)?)),
         };
         let path = self
             .keys_file

@@ -20,11 +20,11 @@ use crate::output::{self, Format};
   muster lease renew $lease --keep        the key stays while this runs")]
 pub(crate) struct Lease {
     #[command(subcommand)]
-    command: Command,
+    command: LeaseCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum LeaseCommand {
     /// Create a lease
     Grant {
         /// How long it lives after the grant and after each renewal, at least 1s
@@ -48,11 +48,11 @@ impl Lease {
         let ended =
             |id| Failure::new(Status::NotFound, format!("there is no lease {id}: it has ended, or was never granted"));
         match self.command {
-            Command::Grant { ttl } => {
+            LeaseCommand::Grant { ttl } => {
                 let granted = client.grant(ttl.0).await?;
                 show(format, &granted, granted.id, format!("granted the lease {} for {ttl}", granted.id))
             }
-            Command::Renew { id, keep } => {
+            LeaseCommand::Renew { id, keep } => {
                 let renewed = client.renew(id).await?.ok_or_else(|| ended(id))?;
                 show(format, &renewed, renewed.ttl, format!("renewed the lease {id} for {}", renewed.ttl))?;
                 if !keep {
@@ -70,7 +70,7 @@ impl Lease {
                     };
                 }
             }
-            Command::Show { id } => {
+            LeaseCommand::Show { id } => {
                 let mut info = client.lease_info(id, None).await?.ok_or_else(|| ended(id))?;
                 while let Some(after) = info.next.take() {
                     let more = client.lease_info(id, Some(&after)).await?.ok_or_else(|| ended(id))?;
@@ -88,7 +88,7 @@ impl Lease {
                     format!("{left} of {} are left; {count}{keys}", info.ttl),
                 )
             }
-            Command::Revoke { id } => {
+            LeaseCommand::Revoke { id } => {
                 let revoked = client.revoke(id).await?;
                 let keys = output::count(revoked.deleted as usize, "key", "keys");
                 show(format, &revoked, revoked.deleted, format!("revoked the lease {id} and deleted {keys}"))

@@ -22,11 +22,11 @@ use crate::user::apply;
   muster user grant alice web")]
 pub(crate) struct Role {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<RoleCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum RoleCommand {
     /// List the roles and their permissions. This is the default
     List,
     /// Add a role without permissions
@@ -84,11 +84,11 @@ struct Keys {
 
 impl Role {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let (done, change) = match self.command.unwrap_or(Command::List) {
-            Command::List => return list(client, format).await,
-            Command::Add { name } => (format!("added the role {name}"), Change::AddRole { role: name }),
-            Command::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
-            Command::Allow { name, access, keys } => {
+        let (done, change) = match self.command.unwrap_or(RoleCommand::List) {
+            RoleCommand::List => return list(client, format).await,
+            RoleCommand::Add { name } => (format!("added the role {name}"), Change::AddRole { role: name }),
+            RoleCommand::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
+            RoleCommand::Allow { name, access, keys } => {
                 let (keys, keyspace) = keys.scope();
                 let access = match access {
                     Right::Read => Access::Read,
@@ -98,7 +98,7 @@ impl Role {
                 let permission = Permission { access, keys, keyspace };
                 (format!("the role {name} may {permission}"), Change::Allow { role: name, permission })
             }
-            Command::Disallow { name, keys } => {
+            RoleCommand::Disallow { name, keys } => {
                 let (keys, keyspace) = keys.scope();
                 (
                     format!("the role {name} has lost its permission for {keys}"),

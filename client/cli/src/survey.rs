@@ -14,7 +14,7 @@ use muster_client::{Client, Error};
 use uuid::Uuid;
 
 /// 2 s for each node. It answers from memory, so a node that takes longer is in trouble.
-const PATIENCE: Duration = Duration::from_secs(2);
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each round asks the members that the nodes of the round before have named. Normally the second finds all.
 const ROUNDS: usize = 3;
 /// At most 256 addresses are asked.
@@ -130,9 +130,9 @@ async fn ask(client: &Client, address: &str) -> NodeView {
 }
 
 async fn in_time<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
-    match tokio::time::timeout(PATIENCE, answer).await {
+    match tokio::time::timeout(NODE_TIMEOUT, answer).await {
         Ok(answer) => answer.map_err(|error| reason(&error)),
-        Err(_) => Err(format!("no answer within {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())),
     }
 }
 

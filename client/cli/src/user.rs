@@ -22,11 +22,11 @@ use crate::output::{self, Format};
   muster user grant alice web           `muster role` defines the role web")]
 pub(crate) struct User {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<UserCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum UserCommand {
     /// List the users and their roles. This is the default
     List,
     /// Add a user
@@ -67,28 +67,28 @@ pub(crate) struct Login {
 
 impl User {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let (done, change) = match self.command.unwrap_or(Command::List) {
-            Command::List => return list(client, format).await,
-            Command::Add { name, no_password } => {
+        let (done, change) = match self.command.unwrap_or(UserCommand::List) {
+            UserCommand::List => return list(client, format).await,
+            UserCommand::Add { name, no_password } => {
                 let is_first = client.users().await?.users.is_empty();
                 let done =
                     format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
                 let password = if no_password { None } else { Some(new_password(&name)?) };
                 (done, Change::AddUser { user: name, password })
             }
-            Command::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
-            Command::Passwd { name } => (
+            UserCommand::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
+            UserCommand::Passwd { name } => (
                 format!("{name} has a new password"),
                 Change::SetPassword { password: new_password(&name)?, user: name },
             ),
-            Command::Grant { name, role } => {
+            UserCommand::Grant { name, role } => {
                 (format!("{name} has the role {role}"), Change::GrantRole { user: name, role })
             }
-            Command::Revoke { name, role } => {
+            UserCommand::Revoke { name, role } => {
                 (format!("{name} no longer has the role {role}"), Change::RevokeRole { user: name, role })
             }
-            Command::Disable => ("requests no longer need a user".to_owned(), Change::Enable(false)),
-            Command::Enable => ("every request needs a user".to_owned(), Change::Enable(true)),
+            UserCommand::Disable => ("requests no longer need a user".to_owned(), Change::Enable(false)),
+            UserCommand::Enable => ("every request needs a user".to_owned(), Change::Enable(true)),
         };
         apply(client, &change, &done, format).await
     }

@@ -18,7 +18,7 @@ use crate::node;
 use crate::output::{self, Format};
 
 /// 30 s: gossip usually declares a dead member failed within 6 s, and after 26 s at the latest.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// 100 ms between looks.
@@ -61,7 +61,7 @@ impl Wait {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
         let client = connect.client_within(POLL_TIMEOUT)?;
-        let patience = connect.timeout_or(PATIENCE);
+        let patience = connect.timeout_or(DEFAULT_TIMEOUT);
         let deadline = Instant::now() + patience;
         let mut last = Failure::new(Status::NoNode, "no node has answered");
         let seen = loop {

@@ -63,7 +63,7 @@ pub(super) struct Exchanges {
     running: BTreeMap<u64, Exchange>,
     /// No exchange with an unknown or failed member before this time, so that packets from outside cannot start many
     /// of them.
-    next_stranger: Mono,
+    next_with_unknown: Mono,
 }
 
 impl Exchanges {
@@ -99,11 +99,11 @@ impl Swim {
     }
 
     /// Exchanges views with a member that is unknown or failed here.
-    pub(super) fn exchange_with_stranger(&mut self, now: Now, id: Uuid, address: SocketAddr) {
-        if now.mono < self.exchanges.next_stranger || self.leaving.has_begun() || !reachable(&address) {
+    pub(super) fn exchange_with_unknown(&mut self, now: Now, id: Uuid, address: SocketAddr) {
+        if now.mono < self.exchanges.next_with_unknown || self.leaving.has_begun() || !reachable(&address) {
             return;
         }
-        self.exchanges.next_stranger = now.mono + self.parameters.gossip_interval;
+        self.exchanges.next_with_unknown = now.mono + self.parameters.gossip_interval;
         self.exchange(now, id, address);
     }
 

@@ -223,7 +223,7 @@ impl Swim {
             Some(MemberState::Left) => false,
         };
         if exchange {
-            self.exchange_with_stranger(now, sender, from);
+            self.exchange_with_unknown(now, sender, from);
         }
     }
 

@@ -183,8 +183,8 @@ fn long_payloads_and_bad_addresses_are_refused() {
     assert!(too_large(swim.handle(now(2), Input::Broadcast(long.clone()))));
     assert!(too_large(swim.handle(now(2), Input::Message { to: id(2), payload: long.clone() })));
     assert!(too_large(swim.handle(now(2), Input::Metadata(long.clone()))));
-    let stranger = swim.handle(now(2), Input::Message { to: id(9), payload: Bytes::new() });
-    assert_eq!(stranger, Err(Refused::UnknownMember(id(9))));
+    let non_member = swim.handle(now(2), Input::Message { to: id(9), payload: Bytes::new() });
+    assert_eq!(non_member, Err(Refused::UnknownMember(id(9))));
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 1));
     assert_eq!(swim.handle(now(2), Input::Address(nowhere)), Err(Refused::Unreachable(nowhere)));
     let fits = long.slice(1..);

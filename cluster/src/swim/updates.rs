@@ -23,7 +23,7 @@ const KEPT: usize = 64;
 
 /// An entry of the heap. The greatest is sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct QueuedUpdate {
     /// The upper 16 bits are the complement of the times sent, the others are the number.
     rank: u64,
     slot: Slot,
@@ -32,7 +32,7 @@ struct Entry {
 /// The lower 48 bits.
 const NUMBER: u64 = (1 << 48) - 1;
 
-impl Entry {
+impl QueuedUpdate {
     const fn new(sent: u16, number: u64, slot: Slot) -> Self {
         Self { rank: ((!sent as u64) << 48) | (number & NUMBER), slot }
     }
@@ -69,12 +69,12 @@ impl Hasher for SlotHasher {
 /// The updates to send.
 #[derive(Debug, Default)]
 pub(super) struct Updates {
-    queue: BinaryHeap<Entry>,
+    queue: BinaryHeap<QueuedUpdate>,
     numbers: HashMap<Slot, u64, BuildHasherDefault<SlotHasher>>,
     last_number: u64,
     /// Entries to put back after a packet was filled. Empty otherwise.
-    sent: Vec<Entry>,
-    missed: Vec<Entry>,
+    sent: Vec<QueuedUpdate>,
+    missed: Vec<QueuedUpdate>,
 }
 
 impl Updates {
@@ -91,7 +91,7 @@ impl Updates {
         self.last_number += 1;
         let number = self.last_number & NUMBER;
         self.numbers.insert(slot, number);
-        self.queue.push(Entry::new(0, number, slot));
+        self.queue.push(QueuedUpdate::new(0, number, slot));
         if self.queue.len() > MANY.max(2 * self.numbers.len()) {
             let numbers = &self.numbers;
             self.queue.retain(|entry| numbers.get(&entry.slot) == Some(&entry.number()));
@@ -137,7 +137,7 @@ impl Updates {
             } else if out.len() == len || entry.sent() + 1 >= limit {
                 self.numbers.remove(&entry.slot);
             } else {
-                self.sent.push(Entry::new(entry.sent() + 1, entry.number(), entry.slot));
+                self.sent.push(QueuedUpdate::new(entry.sent() + 1, entry.number(), entry.slot));
             }
         }
         self.queue.extend(self.missed.drain(..));

@@ -56,7 +56,7 @@ pub fn endless(
         head.extensions_mut().insert(Endless { messages, outgoing });
         return Ok(head.body(Body(None)));
     }
-    let messages = crate::Guarded::new(messages, Place::take()?);
+    let messages = crate::Guarded::new(messages, StreamPermit::take()?);
     let has_chunks = request.version() == Version::HTTP_11;
     let messages = match has_chunks {
         true => messages.chain(stream::iter([Parts::new()])).map(chunk).boxed_local(),
@@ -113,9 +113,9 @@ pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }:
 }
 
 /// A share of [`ROOM`].
-struct Place;
+struct StreamPermit;
 
-impl Place {
+impl StreamPermit {
     fn take() -> Result<Self, TooManyStreams> {
         let left = ROOM.get().checked_sub(1).ok_or(TooManyStreams)?;
         ROOM.set(left);
@@ -123,7 +123,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         ROOM.set(ROOM.get() + 1);
     }

@@ -37,10 +37,10 @@ impl Guard {
     /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
     pub(crate) fn refusal(&self, request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<HttpResponse> {
         let (mut head, code, message) = match lacking(request, token).filter(|_| !is_health_check(request.path())) {
-            Some(objection) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, objection.to_owned()),
+            Some(reason) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, reason.to_owned()),
             None => {
-                let objection = self.objection(request.method(), request.headers())?;
-                (HttpResponse::Forbidden(), ErrorCode::Forbidden, objection)
+                let reason = self.why_denied(request.method(), request.headers())?;
+                (HttpResponse::Forbidden(), ErrorCode::Forbidden, reason)
             }
         };
         let outcome = (!is_read(request.method())).then_some(Outcome::NotApplied);
@@ -48,7 +48,7 @@ impl Guard {
     }
 
     /// Why a request is refused, if it is.
-    fn objection(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
+    fn why_denied(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
         let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(HOST).unwrap_or_default();
         if let Some(names) = &self.names
@@ -74,7 +74,7 @@ impl Guard {
 
 /// The credential that a request lacks.
 fn lacking(request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<&'static str> {
-    crate::peer(request).and_then(|peer| peer.objection).or_else(|| {
+    crate::peer(request).and_then(|peer| peer.missing_credential).or_else(|| {
         let token = token.filter(|_| !is_public(request.path()))?.current();
         let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
         let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
@@ -120,7 +120,7 @@ mod tests {
         for (name, value) in given {
             headers.insert(name.clone(), HeaderValue::from_static(value));
         }
-        guard.objection(&method, &headers).is_some()
+        guard.why_denied(&method, &headers).is_some()
     }
 
     #[test]

@@ -44,12 +44,12 @@ pub type Grpc =
 
 /// The open calls of all connections. A call without a place is refused with `REFUSED_STREAM`, which clients retry.
 #[derive(Debug, Clone)]
-pub(crate) struct Places {
+pub(crate) struct CallBudgets {
     trusted: Budget,
     untrusted: Budget,
 }
 
-impl Places {
+impl CallBudgets {
     pub(crate) fn new() -> Self {
         Self { trusted: Budget::new(MAX_CALLS), untrusted: Budget::new(MAX_UNTRUSTED_CALLS) }
     }
@@ -75,7 +75,7 @@ pub(crate) fn is_grpc(request: &Request<RecvStream>) -> bool {
 pub(crate) async fn serve<'a>(
     stream: WatchedStream,
     answer: impl Fn(Request<RecvStream>, SendResponse<Bytes>, Rc<Peer>) -> LocalBoxFuture<'a, ()>,
-    places: &Places,
+    places: &CallBudgets,
     head: Duration,
     stopping: impl Future<Output = ()>,
 ) -> Result<(), h2::Error> {

@@ -64,7 +64,7 @@ pub(crate) struct Progress {
     ticks: Cell<u32>,
     /// Bytes read since anything was last written.
     unanswered: Cell<u64>,
-    most_unanswered: u64,
+    max_unanswered: u64,
     given_up: Cell<bool>,
     /// Whether TLS holds bytes that the socket has not taken.
     is_unflushed: Cell<bool>,
@@ -132,7 +132,7 @@ impl Progress {
 
     /// Whether the connection must be closed.
     pub(crate) fn is_given_up(&self) -> bool {
-        self.given_up.get() || self.unanswered.get() > self.most_unanswered
+        self.given_up.get() || self.unanswered.get() > self.max_unanswered
     }
 
     /// Whether the client does not read.
@@ -190,21 +190,21 @@ impl Progress {
 
 /// All connections of one worker.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct IdleMonitor {
     connections: RefCell<BTreeMap<u64, Rc<Progress>>>,
     next: Cell<u64>,
     /// Ticks that a phase may last.
     resting: u32,
     asking: u32,
     stuck: u32,
-    most_unanswered: u64,
+    max_unanswered: u64,
     /// From this number of connections on, the worker closes some to make room.
     room: usize,
     /// With so many connections, the worker accepts no more.
     capacity: usize,
 }
 
-impl Watch {
+impl IdleMonitor {
     pub(crate) fn new(limits: &Limits) -> Self {
         let ticks = |limit: Duration| u32::try_from(limit.as_secs().max(1)).unwrap_or(u32::MAX);
         Self {
@@ -214,7 +214,7 @@ impl Watch {
             resting: ticks(limits.keep_alive.max(limits.head) + limits.linger + TICK),
             asking: ticks(limits.answer),
             stuck: ticks(limits.stall),
-            most_unanswered: limits.unanswered,
+            max_unanswered: limits.unanswered,
             // At the maximum, actix stops accepting. An eighth is left for clients that connect before others are
             // closed.
             room: limits.connections_per_worker - limits.connections_per_worker / 8,
@@ -236,7 +236,7 @@ impl Watch {
             phase: Cell::new(Phase::Resting),
             ticks: Cell::new(0),
             unanswered: Cell::new(0),
-            most_unanswered: self.most_unanswered,
+            max_unanswered: self.max_unanswered,
             given_up: Cell::new(false),
             is_unflushed: Cell::new(false),
             calls: Cell::new(None),
@@ -308,7 +308,7 @@ impl Watch {
 /// A connection in the list of its watch.
 #[derive(Debug)]
 pub(crate) struct Watched {
-    watch: Rc<Watch>,
+    watch: Rc<IdleMonitor>,
     number: u64,
     pub(crate) progress: Rc<Progress>,
 }
@@ -323,8 +323,8 @@ impl Drop for Watched {
 mod tests {
     use super::*;
 
-    fn watch(connections: usize) -> Rc<Watch> {
-        Rc::new(Watch::new(&Limits {
+    fn watch(connections: usize) -> Rc<IdleMonitor> {
+        Rc::new(IdleMonitor::new(&Limits {
             workers: None,
             connections_per_worker: connections,
             own_files: 10,
@@ -338,13 +338,13 @@ mod tests {
         }))
     }
 
-    fn trusted(watch: &Rc<Watch>) -> Watched {
+    fn trusted(watch: &Rc<IdleMonitor>) -> Watched {
         let watched = watch.enter(None);
         watched.progress.peer.get_or_init(Rc::default).trust();
         watched
     }
 
-    fn looks_until_given_up(watch: &Watch, watched: &Watched) -> u32 {
+    fn looks_until_given_up(watch: &IdleMonitor, watched: &Watched) -> u32 {
         (1..100)
             .find(|_| {
                 watch.look();

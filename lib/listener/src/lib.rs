@@ -43,7 +43,7 @@ pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;
 use guard::Guard;
 pub use http2::{Grpc, send, unless_reset};
-use idle::{Progress, Watch, Watched};
+use idle::{IdleMonitor, Progress, Watched};
 pub use io_cause::IoCause;
 use muster_common::tls::Renewing;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
@@ -132,7 +132,7 @@ where
     let stopping = server.graceful_shutdown_signal();
     let guard = Guard::new(listener.local_addr()?, &site.names);
     site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
-    let places = http2::Places::new();
+    let places = http2::CallBudgets::new();
     let factory = move || {
         let places = places.clone();
         let limits = limits.clone();
@@ -162,7 +162,7 @@ where
                 })
                 .finish(app());
             endless::make_room(limits.connections_per_worker);
-            let watch = Rc::new(Watch::new(&limits));
+            let watch = Rc::new(IdleMonitor::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
                 let worker = Rc::new(Worker { site, limits, places, routes: routes.await? });
@@ -229,7 +229,7 @@ fn app(
 struct Worker<S> {
     site: Rc<Site>,
     limits: Limits,
-    places: http2::Places,
+    places: http2::CallBudgets,
     routes: S,
 }
 

@@ -62,7 +62,7 @@ pub struct Peer {
     /// The common name in its certificate, which has been verified.
     pub name: Option<String>,
     /// Why the client may use only health checks.
-    pub objection: Option<&'static str>,
+    pub missing_credential: Option<&'static str>,
     is_trusted: Cell<bool>,
 }
 
@@ -124,14 +124,14 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE] {
-        let objection = Some("this server needs TLS; use https://");
-        return Ok((Either::Left(stream), Peer { objection, ..plain }));
+        let missing_credential = Some("this server needs TLS; use https://");
+        return Ok((Either::Left(stream), Peer { missing_credential, ..plain }));
     }
     let stream = TlsAcceptor::from(tls.config.current()).accept(stream).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let objection =
+    let missing_credential =
         (tls.needs_certificate && certificate.is_none()).then_some("this server needs a client certificate");
-    let peer = Peer { name: certificate.and_then(|certificate| common_name(certificate)), objection, ..plain };
+    let peer = Peer { name: certificate.and_then(|certificate| common_name(certificate)), missing_credential, ..plain };
     Ok((Either::Right(Box::new(stream)), peer))
 }
 

@@ -91,9 +91,9 @@ impl Admission {
     /// Sets a request aside while it waits for writes of other clients.
     pub(crate) fn await_others(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
         let waiting = self.waiting.take(client, 1)?;
-        let mut aside = self.await_client();
-        aside.waiting = Some(waiting);
-        Ok(aside)
+        let mut permit = self.await_client();
+        permit.waiting = Some(waiting);
+        Ok(permit)
     }
 
     /// The number of requests in flight.
@@ -123,7 +123,7 @@ impl WaitPermit<'_> {
     ///
     /// # Errors
     /// When too many are in flight by now.
-    pub(crate) fn back(mut self) -> Result<(), Overloaded> {
+    pub(crate) fn resume(mut self) -> Result<(), Overloaded> {
         let in_flight = self.in_flight;
         self.waiting = None;
         drop(self);
@@ -182,13 +182,13 @@ mod tests {
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
         let admission = Admission::new(1 << 20);
         let first = admission.request(false).unwrap();
-        let aside = admission.await_client();
+        let permit = admission.await_client();
         let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
-        assert!(aside.back().is_err());
+        assert!(permit.resume().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
-        let aside = admission.await_others(None).unwrap();
+        let permit = admission.await_others(None).unwrap();
         assert_eq!((admission.in_flight(), admission.waiting()), (MAX_IN_FLIGHT / 2, 1));
-        aside.back().unwrap();
+        permit.resume().unwrap();
         // The client gave up while the request waited.
         drop(admission.await_others(None).unwrap());
         drop((first, others));

@@ -156,16 +156,16 @@ impl Gate {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Checks the `proof` in a request's headers, or else the certificate of its connection.
-    pub(super) async fn identify(&self, proof: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
+    /// Checks the `credentials` in a request's headers, or else the certificate of its connection.
+    pub(super) async fn identify(&self, credentials: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
-        let Some(proof) = proof.filter(|proof| !proof.is_empty() && self.is_enabled()) else {
+        let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_enabled()) else {
             let author = peer.and_then(|peer| peer.name.clone()).map_or(Author::Anonymous, Author::Certificate);
             return Ok(Caller { author, login: None, address });
         };
-        let login = match self.logins.recall(proof, &self.users()) {
+        let login = match self.logins.recall(credentials, &self.users()) {
             Some(login) => Some(login),
-            None => Box::pin(self.check(address, proof)).await?,
+            None => Box::pin(self.check(address, credentials)).await?,
         };
         if login.is_some()
             && let Some(peer) = peer
@@ -177,7 +177,7 @@ impl Gate {
     }
 
     /// [Trusts](Peer::trust) a connection if the node can tell without waiting that its client is a user, or needs none.
-    pub(super) fn recognize(&self, proof: Option<&[u8]>, peer: &Peer) {
+    pub(super) fn recognize(&self, credentials: Option<&[u8]>, peer: &Peer) {
         if peer.is_trusted() {
             return;
         }
@@ -185,22 +185,24 @@ impl Gate {
         // A node without data does not know yet whether the cluster has users.
         let is_open = !users.enabled && self.keyspace.has_data().is_ok();
         let has_certificate = peer.name.as_ref().is_some_and(|name| users.users.contains_key(name));
-        let login = |proof| self.logins.recall(proof, &users).or_else(|| self.logins.check_token(proof, &users));
-        if is_open || has_certificate || proof.and_then(login).is_some() {
+        let login = |credentials| {
+            self.logins.recall(credentials, &users).or_else(|| self.logins.check_token(credentials, &users))
+        };
+        if is_open || has_certificate || credentials.and_then(login).is_some() {
             peer.trust();
         }
     }
 
-    async fn check(&self, client: Remote, proof: &[u8]) -> Result<Option<Login>, Denial> {
-        if let Some((name, password)) = login::basic(proof) {
+    async fn check(&self, client: Remote, credentials: &[u8]) -> Result<Option<Login>, Denial> {
+        if let Some((name, password)) = login::basic(credentials) {
             return self.log_in(client, &name, &password).await;
         }
-        let mut login = self.logins.check_token(proof, &self.users());
+        let mut login = self.logins.check_token(credentials, &self.users());
         if login.is_none()
-            && let Ok(_place) = self.logins.admit(client)
+            && let Ok(_permit) = self.logins.admit(client)
         {
             self.catch_up().await;
-            login = self.logins.check_token(proof, &self.users());
+            login = self.logins.check_token(credentials, &self.users());
         }
         Ok(self.counted(login))
     }
@@ -209,7 +211,7 @@ impl Gate {
     pub(super) async fn log_in(&self, client: Remote, name: &str, password: &str) -> Result<Option<Login>, Denial> {
         // A password that the node remembers needs no place, so any number of clients may log in with it at once.
         let is_known = self.logins.recall_password(name, password, &self.users()).is_some();
-        let _place = if is_known { None } else { Some(self.logins.admit(client)?) };
+        let _permit = if is_known { None } else { Some(self.logins.admit(client)?) };
         self.catch_up().await;
         if !self.is_enabled() {
             return Ok(None);

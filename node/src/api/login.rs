@@ -94,8 +94,8 @@ impl Logins {
     }
 
     /// The user of credentials that were checked lately.
-    pub(super) fn recall(&self, proof: &[u8], users: &Users) -> Option<Login> {
-        let key = hmac::sign(&self.pepper, proof);
+    pub(super) fn recall(&self, credentials: &[u8], users: &Users) -> Option<Login> {
+        let key = hmac::sign(&self.pepper, credentials);
         let now = Instant::now();
         let mut remembered = self.remembered.lock();
         let (login, end) = remembered.get_mut(key.as_ref())?;
@@ -108,11 +108,11 @@ impl Logins {
 
     /// The user of a password that was checked lately.
     pub(super) fn recall_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
-        // The names `a:b` and `a` could have the same proof.
-        self.recall(basic_proof(name, password).as_bytes(), users).filter(|login| *login.name == *name)
+        // The names `a:b` and `a` could have the same credentials.
+        self.recall(basic_credentials(name, password).as_bytes(), users).filter(|login| *login.name == *name)
     }
 
-    fn remember(&self, proof: &[u8], login: &Login) {
+    fn remember(&self, credentials: &[u8], login: &Login) {
         let mut remembered = self.remembered.lock();
         let now = Instant::now();
         if remembered.len() >= MAX_REMEMBERED {
@@ -127,12 +127,12 @@ impl Logins {
                 true
             });
         }
-        remembered.insert(hmac::sign(&self.pepper, proof).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
+        remembered.insert(hmac::sign(&self.pepper, credentials).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
     }
 
     /// The user of a valid token, which may follow `Bearer`.
-    pub(super) fn check_token(&self, proof: &[u8], users: &Users) -> Option<Login> {
-        let token = after_scheme(proof, "Bearer ").unwrap_or(proof);
+    pub(super) fn check_token(&self, credentials: &[u8], users: &Users) -> Option<Login> {
+        let token = after_scheme(credentials, "Bearer ").unwrap_or(credentials);
         let (claim, signature) = str::from_utf8(token).ok()?.split_once('.')?;
         let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
@@ -148,7 +148,7 @@ impl Logins {
         }
         let login = Login { name: name.into(), signer, has_password: false };
         if slides {
-            self.remember(proof, &login);
+            self.remember(credentials, &login);
         }
         Some(login)
     }
@@ -175,7 +175,7 @@ impl Logins {
         if let Some(login) = recall() {
             return Ok(Some(login));
         }
-        let proof = basic_proof(name, password);
+        let credentials = basic_credentials(name, password);
         let secrets = users.users.get(name).map(|user| &user.secrets);
         let password = password.to_owned();
         let hash = secrets.and_then(|secrets| secrets.hash.clone());
@@ -197,7 +197,7 @@ impl Logins {
             has_password: true,
         });
         if let Some(login) = &login {
-            self.remember(proof.as_bytes(), login);
+            self.remember(credentials.as_bytes(), login);
         }
         Ok(login)
     }
@@ -235,18 +235,18 @@ impl Logins {
     }
 }
 
-fn basic_proof(name: &str, password: &str) -> String {
+fn basic_credentials(name: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
 }
 
 /// The name and the password in `Basic ...`.
-pub(super) fn basic(proof: &[u8]) -> Option<(String, String)> {
-    let both = String::from_utf8(STANDARD.decode(after_scheme(proof, "Basic ")?).ok()?).ok()?;
+pub(super) fn basic(credentials: &[u8]) -> Option<(String, String)> {
+    let both = String::from_utf8(STANDARD.decode(after_scheme(credentials, "Basic ")?).ok()?).ok()?;
     both.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
-fn after_scheme<'a>(proof: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
-    let (given, rest) = proof.split_at_checked(scheme.len())?;
+fn after_scheme<'a>(credentials: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+    let (given, rest) = credentials.split_at_checked(scheme.len())?;
     given.eq_ignore_ascii_case(scheme.as_bytes()).then_some(rest)
 }
 

@@ -169,12 +169,12 @@ pub struct Flags {
 
     /// A command to run instead of the server.
     #[command(subcommand)]
-    pub command: Option<Command>,
+    pub command: Option<NodeCommand>,
 }
 
 /// Commands for the data directory of a stopped node.
 #[derive(Subcommand, Debug, Clone)]
-pub enum Command {
+pub enum NodeCommand {
     /// Continues from one disk after a majority of the voters has lost its disks for good. Writes may be lost
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows the contents of the disk, so that
@@ -431,7 +431,7 @@ mod tests {
         for args in [&["--data-dir", "/d", "recover"][..], &["recover", "--data-dir", "/d"]] {
             let flags = run(args).unwrap();
             assert_eq!(flags.data_dir, PathBuf::from("/d"), "{args:?}");
-            assert!(matches!(flags.command, Some(Command::Recover(Recover { confirm: None, .. }))), "{args:?}");
+            assert!(matches!(flags.command, Some(NodeCommand::Recover(Recover { confirm: None, .. }))), "{args:?}");
         }
         assert!(run(&["recover", "--confirm", "yes"]).unwrap_err().contains("--confirm"));
         let command = Flags::command();

@@ -29,7 +29,7 @@ const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2
 
 /// The address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct OwnAddress {
     /// The address that other nodes are told.
     pub(crate) host: IpAddr,
     /// The address to return to when it works again, also after a restart. `None` while `host` is a guess, because no
@@ -39,10 +39,10 @@ pub(crate) struct Place {
 
 impl Context {
     /// The address to start with.
-    pub(crate) async fn place(&self, bound: IpAddr) -> Result<Place, GossipError> {
+    pub(crate) async fn place(&self, bound: IpAddr) -> Result<OwnAddress, GossipError> {
         let kept = self.with_identity(|identity| identity.advertised().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
-        let last = Place { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
+        let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
         match (&self.flags.advertise, &self.discovery) {
             (Some(name), _) if home.is_none() => has_address(name, bound).await?,
             (None, Some(discovery)) if bound.is_unspecified() && !leads_here(bound, last.host) => {
@@ -68,7 +68,7 @@ impl Context {
     /// Returns the new address once it differs from `before`: the network gave the machine another one, its name
     /// resolves to another one, or the first member on another machine was found. The others' addresses do not count,
     /// because they may be changing as well.
-    pub(crate) async fn moved(&self, bound: IpAddr, before: Place) -> Place {
+    pub(crate) async fn moved(&self, bound: IpAddr, before: OwnAddress) -> OwnAddress {
         let pause = if self.flags.advertise.is_some() { ASK } else { POLL_INTERVAL };
         loop {
             sleep(pause).await;
@@ -84,7 +84,7 @@ impl Context {
     }
 
     /// Tells the registries the address of this node, and keeps it for the next start.
-    pub(crate) async fn keep_place(&self, Place { host, home }: Place) {
+    pub(crate) async fn keep_place(&self, OwnAddress { host, home }: OwnAddress) {
         if let Some(discovery) = &self.discovery
             && self.flags.advertise.is_none()
             // Clients may use another network than members.
@@ -110,7 +110,7 @@ impl Context {
         }
     }
 
-    async fn look(&self, bound: IpAddr, before: Place) -> Result<Place, String> {
+    async fn look(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, String> {
         let others = async {
             // The registries come first. A seed may be in a container network whose addresses this host uses for
             // another one.
@@ -126,10 +126,10 @@ impl Context {
 async fn look(
     name: Option<&str>,
     bound: IpAddr,
-    before: Place,
+    before: OwnAddress,
     others: impl Future<Output = Vec<String>>,
-) -> Result<Place, String> {
-    let told = |host| Place { host, home: Some(host) };
+) -> Result<OwnAddress, String> {
+    let told = |host| OwnAddress { host, home: Some(host) };
     if let Some(name) = name {
         let named = resolve(name, bound).await?;
         // Name servers rotate their answers.
@@ -143,7 +143,7 @@ async fn look(
     if let Some(home) = before.home
         && let Some(host) = [home, before.host].into_iter().find(|host| leads_here(bound, *host))
     {
-        return Ok(Place { host, ..before });
+        return Ok(OwnAddress { host, ..before });
     }
     // Take the own address from which this host reaches another one. If all known nodes are on this host, take the one
     // from which it reaches the first of them.
@@ -154,7 +154,7 @@ async fn look(
         for target in targets {
             match route::towards(target).filter(|host| fits(bound, *host)) {
                 Some(host) if !host.is_loopback() && !route::is_own(target.ip()) => {
-                    return Ok(Place { host, home: before.home.or(Some(host)) });
+                    return Ok(OwnAddress { host, home: before.home.or(Some(host)) });
                 }
                 Some(host) => {
                     guess.get_or_insert(host);
@@ -168,7 +168,7 @@ async fn look(
     }
     // Without a network, the former address is the best guess.
     let guess = guess.or_else(|| route::towards(ELSEWHERE)).filter(|host| before.home.is_none() || !host.is_loopback());
-    Ok(guess.map_or(before, |host| Place { host, ..before }))
+    Ok(guess.map_or(before, |host| OwnAddress { host, ..before }))
 }
 
 /// Whether this node can be reached at `host`.
@@ -212,7 +212,7 @@ mod tests {
 
     const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    const FIRST: Place = Place { host: HERE, home: None };
+    const FIRST: OwnAddress = OwnAddress { host: HERE, home: None };
 
     #[test]
     fn an_address_of_the_other_family_does_not_fit() {
@@ -226,7 +226,7 @@ mod tests {
         let bound: IpAddr = "192.0.2.7".parse().unwrap();
         for (name, told) in [("localhost", bound), ("127.0.0.1", HERE), ("192.0.2.9", "192.0.2.9".parse().unwrap())] {
             let place = look(Some(name), bound, FIRST, ready(Vec::new())).await.unwrap();
-            assert_eq!(place, Place { host: told, home: Some(told) }, "{name}");
+            assert_eq!(place, OwnAddress { host: told, home: Some(told) }, "{name}");
         }
     }
 

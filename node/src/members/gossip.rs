@@ -11,7 +11,7 @@ use muster_common::metrics::Page;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
-use super::address::Place;
+use super::address::OwnAddress;
 use super::context::Context;
 use super::roster::{Card, Roster};
 use crate::model::ClusterVersion;
@@ -47,7 +47,7 @@ pub struct Gossip {
     pub(crate) own: watch::Sender<Card>,
     /// The last change of `own` that it has seen is the one from the start.
     published: watch::Receiver<Card>,
-    place: Place,
+    place: OwnAddress,
     peer_at: SocketAddr,
     http_at: SocketAddr,
 }

@@ -123,12 +123,12 @@ impl Identity {
             Err(cause) => return Err(IdentityError::Io { path, cause }),
         };
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatVersion {
             version: u32,
         }
         let damaged = |cause| IdentityError::Damaged { path: path.clone(), cause };
         let (object, vouched) = json_file::parse(&text).map_err(damaged)?;
-        let head = Head::deserialize(&object).map_err(damaged)?;
+        let head = FormatVersion::deserialize(&object).map_err(damaged)?;
         if head.version > VERSION {
             return Err(IdentityError::Newer { path, found: head.version });
         }

@@ -115,7 +115,7 @@ impl Card {
 
 /// A member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct RosterEntry {
     /// Its metadata, or the default if that cannot be read.
     pub card: Card,
     /// The address of its peer port.
@@ -138,13 +138,13 @@ pub struct Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Roster {
     /// By id.
-    pub members: BTreeMap<Uuid, Entry>,
+    pub members: BTreeMap<Uuid, RosterEntry>,
 }
 
 impl Roster {
     /// Decodes the metadata of these members.
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
-        let entry = |member: &Member| Entry {
+        let entry = |member: &Member| RosterEntry {
             card: Card::decode(&member.metadata).unwrap_or_default(),
             peer: member.address,
             state: member.state,
@@ -159,8 +159,12 @@ impl Roster {
 
     /// Whether only times differ.
     pub fn same_but_for_times(&self, other: &Self) -> bool {
-        let still =
-            |entry: &Entry| Entry { last_heard: None, round_trip: None, suspected_by: Vec::new(), ..entry.clone() };
+        let still = |entry: &RosterEntry| RosterEntry {
+            last_heard: None,
+            round_trip: None,
+            suspected_by: Vec::new(),
+            ..entry.clone()
+        };
         self.members.len() == other.members.len()
             && self.members.iter().zip(&other.members).all(|((a, x), (b, y))| a == b && still(x) == still(y))
     }

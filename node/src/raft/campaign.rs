@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
 use super::leadership::Leadership;
-use super::tally::{Refused, Tally};
+use super::tally::{Tally, VoteRefusal};
 use super::view::ClusterView;
 use super::wire::{Call, Calls};
 use super::{death, leader_lease};
@@ -30,7 +30,7 @@ use crate::peers::rpc::RpcError;
 /// Messages of peers that wait for the core. Further ones are dropped, as the network might do.
 pub(super) const MAILBOX: usize = 256;
 /// While there is no leader, how often the driver checks whether a new one was heard.
-const LISTEN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often peers are pinged while there is a leader.
 const PING_CALM: Duration = Duration::from_secs(1);
 
@@ -45,7 +45,7 @@ pub(super) struct Context {
     pub(super) stopping: Arc<AtomicBool>,
     pub(super) mail: mpsc::Receiver<(Uuid, Vec<u8>)>,
     /// Votes that were refused to this node's campaigns.
-    pub(super) refusals: mpsc::Receiver<Refused>,
+    pub(super) refusals: mpsc::Receiver<VoteRefusal>,
     pub(super) activity: watch::Sender<Activity>,
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
             }
             std::mem::replace(activity, now) != now
         });
-        let next_look = known.ping(&context, election.activity(), &findings);
+        let next_poll = known.ping(&context, election.activity(), &findings);
         let due = election.next_deadline().map(|at| started + at.since_origin());
         tokio::select! {
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
@@ -144,7 +144,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
                     election.handle(clock(), Input::CampaignFailed);
                 }
             }
-            () = sleep_until(next_look) => {}
+            () = sleep_until(next_poll) => {}
         }
     }
 }
@@ -246,9 +246,9 @@ impl Known {
         let calm = settled && led && heard;
         let every = if calm { PING_CALM } else { context.config.heartbeat * 3 / 2 };
         let now = Instant::now();
-        let next_look = |pinged| if calm { pinged + PING_CALM } else { now + LISTEN };
+        let next_poll = |pinged| if calm { pinged + PING_CALM } else { now + POLL_INTERVAL };
         if let Some(pinged) = self.pinged.filter(|pinged| now - *pinged < every) {
-            return next_look(pinged);
+            return next_poll(pinged);
         }
         self.pinged = Some(now);
         // A peer that answers more slowly could not take part in a vote either.
@@ -264,7 +264,7 @@ impl Known {
                 let _: Result<_, _> = findings.send(Finding::Reach(peer, reached)).await;
             });
         }
-        next_look(now)
+        next_poll(now)
     }
 }
 

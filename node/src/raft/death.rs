@@ -11,7 +11,7 @@ use crate::peers::{ConnectError, Peers};
 /// A killed process closes its sockets one after the other, and the listening port often last. Until then its host
 /// accepts a connection and resets it. 3 ms are less than an election takes, and far more than a refused connection
 /// costs.
-const AGAIN: Duration = Duration::from_millis(3);
+const RETRY_DELAY: Duration = Duration::from_millis(3);
 
 /// Dials the leader until its host refuses, the leader answers, or `patience` is over. True if the host refused: no
 /// process listens there any more.
@@ -24,9 +24,9 @@ pub(super) async fn is_certain(peers: &Peers, leader: Uuid, patience: Duration) 
                 return true;
             }
             // The connection was reset or stayed silent, so the process may be dying.
-            Err(ConnectError::Unreachable(why)) if Instant::now() + AGAIN < deadline => {
+            Err(ConnectError::Unreachable(why)) if Instant::now() + RETRY_DELAY < deadline => {
                 log::debug!("the leader {leader} may be dying: {why}");
-                sleep(AGAIN).await;
+                sleep(RETRY_DELAY).await;
             }
             Err(why) => {
                 log::debug!("the leader {leader} may be alive: {why}");

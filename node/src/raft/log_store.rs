@@ -395,7 +395,7 @@ mod tests {
         let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
         let entries: Vec<_> = (0..3).map(|index| entry(1, index)).collect();
         append(&mut store, entries[..2].to_vec()).await;
-        let first = state::Entry { position: position(entries[0].log_id), change: state::Change::Nothing };
+        let first = state::StateEntry { position: position(entries[0].log_id), change: state::StateChange::Nothing };
         storage.state().apply(&[first]).unwrap();
         append(&mut store, entries[2..].to_vec()).await;
         assert!(store.recent.lock().range(0, 3).is_none() && store.recent.lock().range(1, 3).is_some());
@@ -426,8 +426,8 @@ mod tests {
         append(&mut store, vec![entry(1, 0), entry(1, 1)]).await;
         let refused = store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap_err();
         assert!(refused.to_string().contains("not applied"), "{refused}");
-        let change = state::Change::Nothing;
-        let applied = state::Entry { position: Position { term: 1, index: 0 }, change };
+        let change = state::StateChange::Nothing;
+        let applied = state::StateEntry { position: Position { term: 1, index: 0 }, change };
         storage.state().apply(&[applied]).unwrap();
         assert_eq!(storage.state().persisted_position(), None);
         store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap();

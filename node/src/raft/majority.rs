@@ -33,10 +33,10 @@ use super::wire::Refusal;
 use crate::peers::Peers;
 
 /// A voter that did not answer is asked again after 50 ms, so that a dead one is not dialled for every read.
-const REST: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A voter that has not answered an earlier round yet is asked again after 5 ms, or as soon as it answers. Otherwise
 /// requests would pile up in front of a slow voter, and it would go on hearing from a leader that is gone.
-const PATIENCE: Duration = Duration::from_millis(5);
+const PENDING_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Asks the other voters whether they follow this leader.
 pub(super) struct Majority {
@@ -162,7 +162,7 @@ impl Turn {
     /// stays pending.
     async fn ask(&mut self, question: impl FnOnce() -> BoxFuture<'static, bool>) -> bool {
         // An answer to an earlier question proves nothing about now.
-        let _: Result<_, _> = timeout_at(self.asked + PATIENCE, self.answer()).await;
+        let _: Result<_, _> = timeout_at(self.asked + PENDING_TIMEOUT, self.answer()).await;
         sleep_until(self.rests_until).await;
         // Drop the earlier question first, because both need the same connection.
         self.pending = None;
@@ -177,7 +177,7 @@ impl Turn {
         let follows = pending.await;
         self.pending = None;
         if !follows {
-            self.rests_until = Instant::now() + REST;
+            self.rests_until = Instant::now() + RETRY_DELAY;
         }
         follows
     }
@@ -257,7 +257,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_late_voter_is_asked_again_when_it_answers_or_soon_after() {
-        for (takes, waits) in [(3 * MS, 3 * MS), (50 * MS, PATIENCE)] {
+        for (takes, waits) in [(3 * MS, 3 * MS), (50 * MS, PENDING_TIMEOUT)] {
             let mut turn = Turn::new();
             let earlier = timeout(MS, turn.ask(|| sleep(takes).map(|()| true).boxed())).await;
             assert!(earlier.is_err(), "that round ended without it");

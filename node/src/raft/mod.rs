@@ -70,7 +70,7 @@ use openraft::async_runtime::WatchReceiver;
 pub(crate) use proposer::Proposer;
 pub(crate) use read_index::{Point, ReadIndex};
 pub use requests::Requests;
-pub use rollback::{Eligibility, Guard, Objection, Others, Registries};
+pub use rollback::{Disqualification, Eligibility, Guard, Others, Registries};
 #[cfg(simulated)]
 pub use simulated::to_json;
 use tokio::sync::{mpsc, watch};
@@ -79,7 +79,7 @@ use tokio_util::task::AbortOnDropHandle;
 use transfer::Transfer;
 use types::{Node, NodeId, Raft};
 use uuid::Uuid;
-pub use view::{ClusterView, EngineRole, Figures};
+pub use view::{ClusterView, EngineRole, RaftMetrics};
 pub use wire::AdminRefusal;
 pub(crate) use wire::Refusal;
 use wire::{CALL_STREAM, Calls};

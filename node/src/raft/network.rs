@@ -18,7 +18,7 @@ use super::compaction::Begin;
 use super::replication_stream::{Purpose, ReplicationStream};
 use super::snapshot_stream::{self, Progress};
 use super::state_machine::SnapshotData;
-use super::tally::{Refusals, Refused, Round};
+use super::tally::{Round, VoteRefusal, VoteRefusals};
 use super::types::{Node, NodeId, Snapshot, TypeConfig, Vote};
 use super::wire::{Answer, Call, Calls};
 use crate::peers::rpc::RpcError;
@@ -36,7 +36,7 @@ pub(crate) struct Network {
     pub(super) calls: Calls,
     pub(super) snapshots: Progress,
     pub(super) begin: Begin,
-    pub(super) refusals: Refusals,
+    pub(super) refusals: VoteRefusals,
     pub(super) election_timeout: Duration,
 }
 
@@ -89,7 +89,7 @@ impl Connection {
         };
         if !answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
             // If the queue is full, the campaign ends with its time-out.
-            let _: Result<_, _> = self.network.refusals.try_send(Refused { round, by: self.target.0, asked });
+            let _: Result<_, _> = self.network.refusals.try_send(VoteRefusal { round, by: self.target.0, asked });
         }
         answer
     }

@@ -39,7 +39,7 @@ pub(crate) struct ReadIndex {
     point: Question<Point>,
     /// From all nodes to this one, which must lead.
     here: Question<u64>,
-    proof: Arc<Proof>,
+    proof: Arc<FreshnessProof>,
 }
 
 /// Once a node has applied `index`, its data is as fresh as of the moment `asked`.
@@ -50,7 +50,7 @@ pub(crate) struct Point {
 }
 
 #[derive(Debug, Default)]
-struct Proof {
+struct FreshnessProof {
     /// The moment in microseconds, plus one; 0 without a proof.
     fresh_at: AtomicU64,
     /// A reader has asked since the last renewal.

@@ -34,7 +34,7 @@ const AHEAD: usize = 4;
 const STALL: Duration = Duration::from_secs(30);
 /// 3 s before a failed snapshot is sent again. Otherwise a receiver without room would be sent gigabytes without a
 /// pause.
-const AGAIN: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// A message to the receiver. It answers the last one with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -94,7 +94,7 @@ async fn or_pause<T>(
         Ok(answer) => Ok(answer),
         Err(error) => {
             log::warn!("the snapshot for {target} was not delivered: {error}; it will be sent again");
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             Err(StreamingError::Network(NetworkError::new(&error)))
         }
     }
@@ -269,7 +269,7 @@ mod tests {
 
     use super::super::types::{StoredMembership, log_id};
     use super::*;
-    use crate::storage::state::{Change, Entry};
+    use crate::storage::state::{StateChange, StateEntry};
     use crate::storage::{Position, Storage, StorageOptions};
 
     #[test]
@@ -279,7 +279,7 @@ mod tests {
         let storage = Storage::open(dir.path(), &options).unwrap();
         let state = storage.state();
         let at = |index| Position { term: 1, index };
-        state.apply(&[Entry { position: at(0), change: Change::Nothing }]).unwrap();
+        state.apply(&[StateEntry { position: at(0), change: StateChange::Nothing }]).unwrap();
         let view = state.view().unwrap();
         for (announced, is_taken) in [(0, true), (1, false)] {
             let mut reader = view.reader().unwrap();
@@ -300,6 +300,6 @@ mod tests {
         assert_eq!(start.elapsed(), Duration::ZERO);
         let no_room = async { Err::<(), _>(io::Error::from(io::ErrorKind::BrokenPipe)) };
         or_pause(NodeId::default(), no_room).await.unwrap_err();
-        assert!(start.elapsed() >= AGAIN);
+        assert!(start.elapsed() >= RETRY_DELAY);
     }
 }

@@ -16,7 +16,7 @@ use super::types::{
 use crate::model::{ClusterOperation, Command, Write};
 use crate::storage::log::Log;
 use crate::storage::snapshot::{SnapshotReader, SnapshotView, StagedSnapshot};
-use crate::storage::state::{self, Change, State, StateError};
+use crate::storage::state::{self, State, StateChange, StateError};
 use crate::storage::{DiskSpace, in_place};
 
 /// Bytes of writes that are applied together. The first write waits for the last one, and all of them are in memory.
@@ -117,7 +117,7 @@ impl StateMachine {
     /// cost as much as applying them.
     fn apply_together(
         &self,
-        entries: &[state::Entry],
+        entries: &[state::StateEntry],
         bytes: usize,
         responders: Vec<Option<ApplyResponder<TypeConfig>>>,
     ) -> io::Result<()> {
@@ -216,16 +216,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// Converts an entry for the state.
-fn to_state(entry: Entry) -> io::Result<state::Entry> {
+fn to_state(entry: Entry) -> io::Result<state::StateEntry> {
     let change = match entry.payload {
-        Payload::Blank => Change::Nothing,
-        Payload::Normal(command) => Change::Writes { stamp_ms: command.stamp_ms, writes: command.writes },
+        Payload::Blank => StateChange::Nothing,
+        Payload::Normal(command) => StateChange::Writes { stamp_ms: command.stamp_ms, writes: command.writes },
         Payload::Membership(membership) => {
             let stored = StoredMembership::new(Some(entry.log_id), membership);
-            Change::Membership(postcard::to_stdvec(&stored).map_err(io::Error::other)?.into())
+            StateChange::Membership(postcard::to_stdvec(&stored).map_err(io::Error::other)?.into())
         }
     };
-    Ok(state::Entry { position: position(entry.log_id), change })
+    Ok(state::StateEntry { position: position(entry.log_id), change })
 }
 
 fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
@@ -233,12 +233,12 @@ fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
 }
 
 /// Whether a change may take much longer than its size suggests.
-fn is_long(change: &Change) -> bool {
+fn is_long(change: &StateChange) -> bool {
     let touches_many = |write: &Write| match &write.command {
         Command::Kv(operation) => operation.touches_many(),
         Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
     };
-    matches!(change, Change::Writes { writes, .. } if writes.iter().any(touches_many))
+    matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(touches_many))
 }
 
 /// Runs a call that waits for the disk on a blocking thread.

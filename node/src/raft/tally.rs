@@ -30,7 +30,7 @@ pub(crate) enum Round {
 
 /// A voter that did not grant its vote, because it refused or could not be reached.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Refused {
+pub(crate) struct VoteRefusal {
     pub(crate) round: Round,
     pub(crate) by: Uuid,
     /// When the candidate asked for it.
@@ -38,7 +38,7 @@ pub(crate) struct Refused {
 }
 
 /// Takes the reports of the network adapter.
-pub(crate) type Refusals = mpsc::Sender<Refused>;
+pub(crate) type VoteRefusals = mpsc::Sender<VoteRefusal>;
 
 /// The refusals of one campaign.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl Tally {
     }
 
     /// Counts a refusal. Returns true once, when the remaining voters are no majority any more.
-    pub(crate) fn refuse(&mut self, refused: Refused, voters: &BTreeSet<Uuid>, majority: usize) -> bool {
+    pub(crate) fn refuse(&mut self, refused: VoteRefusal, voters: &BTreeSet<Uuid>, majority: usize) -> bool {
         if self.began.is_none_or(|began| refused.asked < began) || !voters.contains(&refused.by) {
             return false;
         }
@@ -79,7 +79,7 @@ mod tests {
         let voters: BTreeSet<Uuid> = (1..=5).map(Uuid::from_u128).collect();
         let began = Instant::now();
         let mut tally = Tally::default();
-        let refused = |round, by, asked| Refused { round, by: Uuid::from_u128(by), asked };
+        let refused = |round, by, asked| VoteRefusal { round, by: Uuid::from_u128(by), asked };
         assert!(!tally.refuse(refused(Round::PreVote, 1, began), &voters, 3), "nothing runs");
         let before = Instant::now();
         let began = before + std::time::Duration::from_millis(1);

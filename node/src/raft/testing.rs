@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::types::{Node, NodeId, Vote};
 use super::{Compaction, Options, Replication};
-use crate::members::roster::{Card, Entry, Roster};
+use crate::members::roster::{Card, Roster, RosterEntry};
 use crate::model::ClusterVersion;
 use crate::peers;
 use crate::storage::{Storage, StorageOptions};
@@ -40,7 +40,7 @@ impl std::ops::Deref for TestNode {
 
 impl TestNode {
     /// Changes a member as gossip reports it.
-    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut Entry)) {
+    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut RosterEntry)) {
         self.gossip.send_modify(|roster| change(Arc::make_mut(roster).members.get_mut(&id).unwrap()));
     }
 
@@ -89,7 +89,7 @@ pub(super) async fn start(
 ) -> TestNode {
     let alive = |id| {
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        let entry = Entry {
+        let entry = RosterEntry {
             card: Card { version: ClusterVersion::NEWEST, ..Card::default() },
             peer,
             state: MemberState::Alive,
@@ -101,7 +101,7 @@ pub(super) async fn start(
         };
         (id, entry)
     };
-    let members: BTreeMap<Uuid, Entry> = others.into_iter().map(alive).collect();
+    let members: BTreeMap<Uuid, RosterEntry> = others.into_iter().map(alive).collect();
     let (gossip, roster) = watch::channel(Arc::new(Roster { members }));
     let options = Options {
         id: id(1),

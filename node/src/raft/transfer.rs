@@ -168,7 +168,7 @@ impl Transfer {
         if self.view.full_disks.is_full(to) {
             return Err("has a full disk".to_owned());
         }
-        let last = self.view.figures().last_log_index;
+        let last = self.view.raft_metrics().last_log_index;
         match self.view.matched().get(&to).copied().flatten() {
             Some(index) if last.saturating_sub(index) <= rules::CAUGHT_UP => Ok(()),
             Some(index) => Err(format!("is {} entries behind", last.saturating_sub(index))),

@@ -20,16 +20,16 @@ use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::members::roster::{Entry, Roster};
+use crate::members::roster::{Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
 
 /// 5 s: several times what gossip takes after a start to hear of every live member.
-const ACQUAINTED: Duration = Duration::from_secs(5);
+const GOSSIP_WARM_UP: Duration = Duration::from_secs(5);
 
 /// Metrics of the Raft engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Figures {
+pub struct RaftMetrics {
     /// The term.
     pub term: u64,
     /// Index of the last entry in the log.
@@ -214,7 +214,7 @@ impl ClusterView {
     }
 
     /// The present metrics of the engine.
-    pub fn figures(&self) -> Figures {
+    pub fn raft_metrics(&self) -> RaftMetrics {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -227,7 +227,7 @@ impl ClusterView {
             membership.get_node(&me).map(|_| EngineRole::Learner)
         };
         let index = |log_id: &Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
-        Figures {
+        RaftMetrics {
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             committed_index: index(&metrics.cluster_committed),
@@ -277,7 +277,7 @@ impl ClusterView {
     /// Voters that gossip does not know: they died long ago, or before all others were restarted. They keep their
     /// votes. Empty in the first seconds after a start, because gossip has yet to hear of the live members.
     pub fn forgotten(&self) -> BTreeSet<Uuid> {
-        if self.started.elapsed() < ACQUAINTED {
+        if self.started.elapsed() < GOSSIP_WARM_UP {
             return BTreeSet::new();
         }
         let mut voters = self.voters();
@@ -337,13 +337,13 @@ impl ClusterView {
             return BTreeSet::new();
         }
         let eligibility = self.eligibility.borrow();
-        let own = eligibility.objection.as_ref().map(|_| self.me);
+        let own = eligibility.disqualification.as_ref().map(|_| self.me);
         eligibility.barred.iter().copied().chain(own).collect()
     }
 
     /// The leader goes by its heartbeats, because gossip does not notice a disk that hangs.
     fn seen_alive(&self, id: Uuid) -> bool {
-        let alive = |entry: &Entry| entry.state == MemberState::Alive;
+        let alive = |entry: &RosterEntry| entry.state == MemberState::Alive;
         if id != self.me && self.leads() {
             return self.reached(id);
         }
@@ -386,7 +386,7 @@ impl ClusterView {
     /// Whether all replicas and all nodes that wait to join know a cluster version.
     pub(crate) fn all_know(&self, version: ClusterVersion) -> bool {
         let roster = self.roster();
-        let is_joining = |entry: &Entry| entry.state.is_live() && entry.card.cluster_id.is_none();
+        let is_joining = |entry: &RosterEntry| entry.state.is_live() && entry.card.cluster_id.is_none();
         let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
         let all: BTreeSet<Uuid> = self.voters().into_iter().chain(self.learners()).chain(joining).collect();
         let knows = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.version >= version);
@@ -411,7 +411,7 @@ impl ClusterView {
     pub fn why_unanswered(&self) -> String {
         let why = self.why_no_leader();
         match self.leader() {
-            _ if self.figures().stopped.is_some() => why,
+            _ if self.raft_metrics().stopped.is_some() => why,
             Some(leader) => format!("{} leads and was not reached in time", self.name(leader)),
             None if *self.activity.borrow() == Activity::OthersFollow => why,
             None => format!("there is no leader: {why}"),
@@ -420,7 +420,7 @@ impl ClusterView {
 
     /// Why there is no leader, for people.
     pub fn why_no_leader(&self) -> String {
-        if let Some(why) = self.figures().stopped {
+        if let Some(why) = self.raft_metrics().stopped {
             return format!("this node's engine has stopped: {why}");
         }
         if self.has_no_space_to_begin() {

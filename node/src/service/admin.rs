@@ -77,8 +77,8 @@ pub(crate) enum AdminError {
 impl Admin {
     /// The reason why this node takes no part in the cluster, for people.
     fn trouble(&self) -> Option<String> {
-        let objection = self.replication.guard.eligibility().borrow().why_barred();
-        objection.or_else(|| self.waits_for.borrow().clone())
+        let disqualification = self.replication.guard.eligibility().borrow().why_barred();
+        disqualification.or_else(|| self.waits_for.borrow().clone())
     }
 
     /// A warning about other clusters of this name that registries or gossip know, for people.
@@ -161,7 +161,7 @@ impl Admin {
         let id = self.view.leader()?;
         let roster = self.roster.borrow().clone();
         let card = roster.members.get(&id).map(|entry| entry.card.clone()).unwrap_or_default();
-        Some(Leader { id, name: card.name, http: card.http, term: self.view.figures().term })
+        Some(Leader { id, name: card.name, http: card.http, term: self.view.raft_metrics().term })
     }
 
     /// The reason why this node knows no leader, for people.
@@ -179,7 +179,7 @@ impl Admin {
 
     /// The state of this node.
     pub(crate) fn status(&self) -> Status {
-        let figures = self.view.figures();
+        let raft = self.view.raft_metrics();
         let roster = self.roster.borrow().clone();
         let leader = self.view.leader();
         let matched = self.view.matched();
@@ -187,7 +187,7 @@ impl Admin {
         let forgotten = self.view.forgotten();
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
-                (figures.role == Some(EngineRole::Leader)).then_some(figures.last_log_index)
+                (raft.role == Some(EngineRole::Leader)).then_some(raft.last_log_index)
             } else {
                 matched.get(&id).copied().flatten()
             };
@@ -195,7 +195,7 @@ impl Admin {
                 id,
                 name: self.view.name(id),
                 matched_index: index,
-                lag: index.map(|index| figures.last_log_index.saturating_sub(index)),
+                lag: index.map(|index| raft.last_log_index.saturating_sub(index)),
                 state: match roster.members.get(&id) {
                     Some(entry) => Some(state_of(entry.state)),
                     None => forgotten.contains(&id).then_some(MemberState::Failed),
@@ -208,18 +208,18 @@ impl Admin {
             name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.view.cluster_id(),
-            role: figures.role.map(|role| match role {
+            role: raft.role.map(|role| match role {
                 EngineRole::Leader => Role::Leader,
                 EngineRole::Voter => Role::Voter,
                 EngineRole::Learner => Role::Learner,
             }),
-            term: figures.term,
+            term: raft.term,
             leader,
             leader_since_ms: leader.and_then(|_| self.view.leader_since()).map(|since| milliseconds(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
-            last_log_index: figures.last_log_index,
-            committed_index: figures.committed_index,
-            applied_index: figures.applied_index,
+            last_log_index: raft.last_log_index,
+            committed_index: raft.committed_index,
+            applied_index: raft.applied_index,
             revision: self.keyspace.revision(),
             oldest_revision: self.keyspace.history().map(|history| history.oldest_revision()),
             voters: self.view.voters().into_iter().map(replica).collect(),
@@ -254,7 +254,7 @@ impl Admin {
         let own = self.view.cluster_id();
         let replaced = self.view.replaced();
         let others = roster.members.iter().filter(|(id, _)| **id != self.view.me());
-        let link = |(id, entry): (&Uuid, &crate::members::roster::Entry)| {
+        let link = |(id, entry): (&Uuid, &crate::members::roster::RosterEntry)| {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
             let other_cluster = alive.then(|| entry.card.told_of_another(own, &replaced)).flatten();
@@ -495,10 +495,10 @@ impl Admin {
 
     /// On the leader, the entries that the slowest replica lacks. Elsewhere, the committed ones that are not applied.
     pub(crate) fn lag(&self) -> u64 {
-        let figures = self.view.figures();
+        let raft = self.view.raft_metrics();
         let slowest = self.view.matched().into_values().map(Option::unwrap_or_default).min();
-        slowest.map_or(figures.committed_index.saturating_sub(figures.applied_index), |matched| {
-            figures.last_log_index.saturating_sub(matched)
+        slowest.map_or(raft.committed_index.saturating_sub(raft.applied_index), |matched| {
+            raft.last_log_index.saturating_sub(matched)
         })
     }
 

@@ -33,7 +33,7 @@ const MAX_ITEM: usize = 32 << 20;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct BackupHeader {
     /// `None` for a snapshot of etcd.
     pub(crate) cluster: Option<Uuid>,
     pub(crate) revision: u64,
@@ -50,7 +50,7 @@ pub(crate) fn write(
     let mut pending = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
     let mut sum = Context::new(&SHA256);
     let mut sent = 0;
-    append(&Head { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending)?;
+    append(&BackupHeader { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending)?;
     let mut send_all = |bytes: Vec<u8>| {
         let bytes = Bytes::from(bytes);
         bytes.chunks(PIECE).try_for_each(|piece| send(bytes.slice_ref(piece)))
@@ -89,7 +89,7 @@ pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), 
 }
 
 /// Reads the beginning of a backup. `None`: the file is something else.
-pub(crate) fn read_head(file: &mut impl Read) -> io::Result<Option<Head>> {
+pub(crate) fn read_head(file: &mut impl Read) -> io::Result<Option<BackupHeader>> {
     let mut first = Vec::new();
     file.take(10).read_to_end(&mut first)?;
     match first.strip_prefix(MAGIC) {

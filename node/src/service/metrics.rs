@@ -18,7 +18,7 @@ impl Admin {
     }
 
     fn collect_replication(&self, into: &mut Page) {
-        let raft = self.view.figures();
+        let raft = self.view.raft_metrics();
         let leads = raft.role == Some(EngineRole::Leader);
         into.gauge("muster_raft_term", "The term.", raft.term);
         into.gauge("muster_raft_leader", "Whether this node leads.", u32::from(leads));

@@ -34,13 +34,13 @@ const CHECKS: u32 = 2;
 /// The thread, and how to end it.
 #[derive(Debug)]
 pub(super) struct Canary {
-    shared: Arc<Shared>,
+    shared: Arc<CanaryShared>,
     disk: Arc<DiskMonitor>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct CanaryShared {
     ends: Mutex<bool>,
     ended: Condvar,
     gone: Notify,
@@ -71,7 +71,7 @@ impl Canary {
     /// same error.
     #[cfg(any(test, not(simulated)))]
     fn run(disk: Arc<DiskMonitor>, mut attempt: impl FnMut() -> io::Result<bool> + Send + 'static) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(CanaryShared::default());
         let own = shared.clone();
         let monitor = disk.clone();
         let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || {

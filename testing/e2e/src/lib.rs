@@ -7,7 +7,7 @@
 //! History ── outcome of each write            Load ── writers that fill a History
 //! Tap ── records network traffic
 //! torture ── random faults and their checkers   wire ── delay, reordering and flipped bits
-//! gossip ── members without a store           strangers ── thousands of hostile connections
+//! gossip ── members without a store           raw_sockets ── thousands of hostile connections
 //! ```
 //!
 //! The harness uses only the external interfaces of the servers: flags, signals, exit statuses, the `ready` line and
@@ -32,10 +32,10 @@ pub mod load;
 pub mod netns;
 pub mod node;
 pub mod process;
+pub mod raw_sockets;
 pub mod ready;
 pub mod registry;
 pub mod skip;
-pub mod strangers;
 pub mod tap;
 pub mod torture;
 pub mod wait;

@@ -10,7 +10,7 @@ use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::process::Process;
-use muster_e2e::strangers::{connect, connect_from, ended, hears, open_files};
+use muster_e2e::raw_sockets::{connect, connect_from, ended, hears, open_files};
 use muster_e2e::{Cluster, Http, Plan, RegistryServer, binaries, eventually};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -112,7 +112,7 @@ async fn slow_and_greedy_clients_do_not_block_others() {
     let dripping = connect(node.http(), EACH, &put("Content-Length: 100000")).await;
     let drip = tokio::spawn(drip(dripping));
     let endless = connect(node.http(), 4, &put("Transfer-Encoding: chunked")).await;
-    let endless: Vec<_> = endless.into_iter().map(|stranger| tokio::spawn(never_ends(stranger))).collect();
+    let endless: Vec<_> = endless.into_iter().map(|socket| tokio::spawn(never_ends(socket))).collect();
     // More than the limit of 256 MiB for unread responses.
     let large = b"GET /kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut unread = connect(node.http(), EACH, large).await;
@@ -142,8 +142,8 @@ async fn slow_and_greedy_clients_do_not_block_others() {
     .await;
     assert_eq!(drip.await.unwrap(), 0, "slow bodies that the server did not reject");
     let mut most = 0;
-    for stranger in endless {
-        most = most.max(stranger.await.unwrap());
+    for socket in endless {
+        most = most.max(socket.await.unwrap());
     }
     figure("bytes accepted of an endless body", &mib(most));
     assert!(most < THROWN_AWAY + UNDER_WAY, "{}", mib(most));
@@ -158,20 +158,20 @@ async fn slow_and_greedy_clients_do_not_block_others() {
 }
 
 /// Sends a byte now and then on each connection. Returns the number of connections that the server never closed.
-async fn drip(mut strangers: Vec<TcpStream>) -> usize {
+async fn drip(mut sockets: Vec<TcpStream>) -> usize {
     let since = Instant::now();
-    while since.elapsed() < SOON && !strangers.is_empty() {
+    while since.elapsed() < SOON && !sockets.is_empty() {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        strangers.retain(|stranger| stranger.try_write(b"x").is_ok());
+        sockets.retain(|socket| socket.try_write(b"x").is_ok());
     }
-    strangers.len()
+    sockets.len()
 }
 
 /// Sends one chunk after another until the server closes the connection. Returns the number of bytes sent.
-async fn never_ends(mut stranger: TcpStream) -> u64 {
+async fn never_ends(mut socket: TcpStream) -> u64 {
     let chunk = [&b"10000\r\n"[..], &[b'x'; 0x10000], b"\r\n"].concat();
     let mut sent = 0;
-    while sent < 1 << 30 && stranger.write_all(&chunk).await.is_ok() {
+    while sent < 1 << 30 && socket.write_all(&chunk).await.is_ok() {
         sent += chunk.len() as u64;
         // Send no faster than the node reads. Otherwise the result would include the kernel's buffers.
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -187,9 +187,9 @@ async fn a_wrong_content_length_is_refused() {
         format!("PUT /kv/lie HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
     };
     // The body is shorter than announced and the connection ends, so the node must not write anything.
-    let mut stranger = connect(node.http(), 1, &put("100", "short")).await.remove(0);
-    stranger.shutdown().await.unwrap();
-    let heard = hears(&mut stranger, PATIENCE).await;
+    let mut socket = connect(node.http(), 1, &put("100", "short")).await.remove(0);
+    socket.shutdown().await.unwrap();
+    let heard = hears(&mut socket, PATIENCE).await;
     assert!(heard.is_empty() || heard.starts_with("HTTP/1.1 400"), "{heard}");
     cluster.http.get(node.url("/kv/lie")).expect(404).await;
     // The body is longer than announced. The rest counts as the next request, which is invalid.
@@ -229,8 +229,8 @@ async fn too_many_waiting_reads_are_refused_at_once() {
     let mut answered = BTreeSet::new();
     let mut heard = [0; 1024];
     eventually("the node answers all waiting reads", SOON, async || {
-        for (n, stranger) in waiting.iter().enumerate() {
-            if let Ok(length @ 1..) = stranger.try_read(&mut heard) {
+        for (n, socket) in waiting.iter().enumerate() {
+            if let Ok(length @ 1..) = socket.try_read(&mut heard) {
                 assert!(heard[..length].starts_with(b"HTTP/1.1 200 "));
                 answered.insert(n);
             }
@@ -245,12 +245,12 @@ async fn too_many_waiting_reads_are_refused_at_once() {
 }
 
 /// Waits until the node has refused this many requests. It must not have answered the others, which are waiting.
-async fn are_refused(strangers: &[TcpStream], expected: usize) {
+async fn are_refused(sockets: &[TcpStream], expected: usize) {
     let mut refused = BTreeSet::new();
     let mut heard = [0; 1024];
     eventually("requests beyond the limit are refused", SOON, async || {
-        for (n, stranger) in strangers.iter().enumerate() {
-            if let Ok(length @ 1..) = stranger.try_read(&mut heard) {
+        for (n, socket) in sockets.iter().enumerate() {
+            if let Ok(length @ 1..) = socket.try_read(&mut heard) {
                 let heard = String::from_utf8_lossy(&heard[..length]).into_owned();
                 assert!(heard.starts_with("HTTP/1.1 429") && heard.contains("\r\nretry-after: 1\r\n"), "{heard}");
                 refused.insert(n);
@@ -327,13 +327,13 @@ async fn strangers_at_the_peer_port_do_not_block_peers() {
     let at_rest = cluster.nodes[leader].process.resident_bytes();
     let files = || std::fs::read_dir(format!("/proc/{}/fd", cluster.nodes[leader].process.pid())).unwrap().count();
     let few = files();
-    let mut strangers = Vec::new();
+    let mut sockets = Vec::new();
     // Connections from many addresses. Some are silent, the others stop in the middle of the preface.
     for n in 0..600_u16 {
         let [high, low] = n.to_be_bytes();
-        let mut stranger = connect_from(Ipv4Addr::new(127, 99, high, low), to).await.unwrap();
-        stranger.write_all(&knock(17, cluster_id, id)[..usize::from(n % 48)]).await.unwrap();
-        strangers.push(stranger);
+        let mut socket = connect_from(Ipv4Addr::new(127, 99, high, low), to).await.unwrap();
+        socket.write_all(&knock(17, cluster_id, id)[..usize::from(n % 48)]).await.unwrap();
+        sockets.push(socket);
     }
     // Four kinds of connections: a valid preface without a greeting; a greeting followed by silence; the announcement
     // of a frame of 48 MiB; and an unknown frame.
@@ -346,12 +346,12 @@ async fn strangers_at_the_peer_port_do_not_block_peers() {
             2 => said.extend_from_slice(&[&(48_u32 << 20).to_le_bytes()[..], &[7; 5_000]].concat()),
             _ => said.extend_from_slice(&[&[5, 0, 0, 0][..], &[1; 8], &[0xff; 5]].concat()),
         }
-        strangers.extend(connect(to, 1, &said).await);
+        sockets.extend(connect(to, 1, &said).await);
     }
     let times = works(&cluster.http, &cluster.endpoint(leader), 30).await;
     figure("a write and a read of 20 kB while strangers knock at the peer port", &summary(&times).2);
     let held = cluster.nodes[leader].process.resident_bytes();
-    figure("memory of a leader", &format!("{} before, {} with {} strangers", mib(at_rest), mib(held), strangers.len()));
+    figure("memory of a leader", &format!("{} before, {} with {} strangers", mib(at_rest), mib(held), sockets.len()));
     assert!(held < at_rest + (256 << 20), "{}", mib(held));
     eventually("at most 1,024 connections from one address remain", SOON, async || {
         (files() < few + 1_200).then_some(())
@@ -361,6 +361,6 @@ async fn strangers_at_the_peer_port_do_not_block_peers() {
     let newcomer = cluster.add(&[]);
     cluster.nodes[newcomer].start().await;
     cluster.settled().await;
-    drop(strangers);
+    drop(sockets);
     works(&cluster.http, &cluster.endpoint(newcomer), 5).await;
 }

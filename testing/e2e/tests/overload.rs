@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::history::{Fate, Written};
-use muster_e2e::strangers::open_files;
+use muster_e2e::raw_sockets::open_files;
 use muster_e2e::{Cluster, History, Http, eventually};
 use tokio::task::JoinSet;
 

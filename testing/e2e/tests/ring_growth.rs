@@ -19,7 +19,7 @@ use tokio::sync::RwLock;
 use tokio::task::{JoinHandle, JoinSet};
 
 /// The nodes at the beginning and at the end. Each key has three copies.
-const FEWEST: usize = 3;
+const MIN_NODES: usize = 3;
 /// Nodes that are killed, one after the other.
 const KILLED: usize = 3;
 /// Nodes that join or leave at once.
@@ -180,8 +180,8 @@ async fn settled(cluster: &Cluster, present: &[usize]) {
 #[ignore = "takes minutes"]
 async fn a_growing_and_shrinking_ring_fails_no_request() {
     let most = std::env::var("MUSTER_E2E_NODES").map_or(8, |nodes| nodes.parse().expect("a number of nodes"));
-    assert!(most >= FEWEST + KILLED, "{most} are too few nodes");
-    let mut cluster = Cluster::start(FEWEST).await;
+    assert!(most >= MIN_NODES + KILLED, "{most} are too few nodes");
+    let mut cluster = Cluster::start(MIN_NODES).await;
     let load = Load::start(&cluster);
     load.more().await;
     let mut phase = Instant::now();
@@ -232,8 +232,8 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
     load.more().await;
     ends("all nodes were restarted");
 
-    while present.len() > FEWEST {
-        let leaving = present.split_off(FEWEST.max(present.len().saturating_sub(GROUP)));
+    while present.len() > MIN_NODES {
+        let leaving = present.split_off(MIN_NODES.max(present.len().saturating_sub(GROUP)));
         let mut commands = JoinSet::new();
         for node in &leaving {
             load.close(&cluster.endpoint(*node)).await;
@@ -246,7 +246,7 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
     }
     settled(&cluster, &present).await;
     load.more().await;
-    ends(&format!("{FEWEST} nodes have all data"));
+    ends(&format!("{MIN_NODES} nodes have all data"));
 
     let values = load.stop().await;
     assert_eq!(values.len(), CLIENTS * KEYS);

@@ -352,8 +352,8 @@ impl Cluster {
 }
 
 fn leads(replication: &Replication) -> Option<u64> {
-    let figures = replication.view.figures();
-    (figures.role == Some(EngineRole::Leader)).then_some(figures.term)
+    let raft = replication.view.raft_metrics();
+    (raft.role == Some(EngineRole::Leader)).then_some(raft.term)
 }
 
 async fn run(

@@ -27,7 +27,7 @@ fn a_silent_member_doubles_the_heartbeats() {
 fn an_idle_leader_survives_a_pause_of_280_ms() {
     let mut cluster = start_cluster(1, 3);
     let leader = cluster.leader().unwrap();
-    let term = |cluster: &Cluster| cluster.look(leader, |node| node.view.figures().term);
+    let term = |cluster: &Cluster| cluster.look(leader, |node| node.view.raft_metrics().term);
     let before = term(&cluster);
     // The pauses begin at different times between two heartbeats.
     for delay in (0..100).step_by(10) {

@@ -37,10 +37,10 @@ fn a_minority_with_the_leader_notices_within_3_s() {
         assert_eq!(cluster.look(node, |it| it.view.leader()), Some(None), "n{node}");
     }
     let successor = working_leader(&cluster).unwrap();
-    let term = cluster.look(successor, |it| it.view.figures().term);
+    let term = cluster.look(successor, |it| it.view.raft_metrics().term);
     repair(&mut cluster);
     until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
-    assert_eq!(cluster.look(successor, |it| it.view.figures().term), term, "the minority deposed the successor");
+    assert_eq!(cluster.look(successor, |it| it.view.raft_metrics().term), term, "the minority deposed the successor");
 }
 
 /// The outages are shorter and longer than the time after which the leader steps down. Each begins so late that the

@@ -27,7 +27,7 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Method, Stream};
 use store::{MAX_OPERATIONS, Store};
 use tokio::time::{Instant, timeout};
-use writes::{Change, Writes};
+use writes::{WriteKind, Writes};
 
 use crate::child::Signals;
 use crate::connect::{self, Connect};
@@ -156,7 +156,7 @@ impl Copier {
             let request = TxnRequest { success: keys.iter().map(get).collect(), ..Default::default() };
             let read: TxnResponse = self.etcd.call(Method::Txn, &request).await?;
             let ranges = read.responses.into_iter().filter_map(|response| response.response_range);
-            self.write(ranges.flat_map(|range| range.kvs).map(|kv| (Change::Create, kv)).collect()).await?;
+            self.write(ranges.flat_map(|range| range.kvs).map(|kv| (WriteKind::Create, kv)).collect()).await?;
         }
         Ok(())
     }
@@ -220,7 +220,7 @@ impl Copier {
         Ok(applied)
     }
 
-    async fn write(&mut self, changes: Vec<(Change, KeyValue)>) -> Result<(), Failure> {
+    async fn write(&mut self, changes: Vec<(WriteKind, KeyValue)>) -> Result<(), Failure> {
         self.leases.copy(changes.iter().map(|(_, kv)| kv.lease)).await?;
         for (change, kv) in changes {
             self.writes.add(change, kv).await?;
@@ -262,12 +262,12 @@ fn differs(place: &str) -> Failure {
     )
 }
 
-fn change(event: Event) -> Option<(Change, KeyValue)> {
+fn change(event: Event) -> Option<(WriteKind, KeyValue)> {
     let kv = event.kv?;
     let change = match event.kind {
-        EventType::PUT if kv.version == 1 => Change::Create,
-        EventType::PUT => Change::Update,
-        _ => Change::Delete,
+        EventType::PUT if kv.version == 1 => WriteKind::Create,
+        EventType::PUT => WriteKind::Update,
+        _ => WriteKind::Delete,
     };
     Some((change, kv))
 }

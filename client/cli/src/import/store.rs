@@ -13,7 +13,7 @@ use crate::socket;
 
 /// A call may take 30 s, and is repeated for a minute. A store that has never answered gets one attempt for each address.
 const ATTEMPT: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Calls that are under way at a time.
@@ -83,7 +83,7 @@ impl Store {
         &mut self,
         call: impl AsyncFn(&Client) -> Result<T, muster_etcd_wire::Status>,
     ) -> Result<T, Failure> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RETRY_TIMEOUT;
         let mut untried = self.urls.len();
         loop {
             let attempt = async { call(&self.connect().await?).await };

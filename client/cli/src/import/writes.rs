@@ -30,7 +30,7 @@ const LONG: usize = 15 << 10;
 
 /// The kind of write that the import makes to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum WriteKind {
     Create,
     Update,
     Delete,
@@ -62,7 +62,7 @@ impl Writes {
     }
 
     /// Adds a change. If it does not fit beside the waiting changes, they are sent first.
-    pub(super) async fn add(&mut self, change: Change, kv: KeyValue) -> Result<(), Failure> {
+    pub(super) async fn add(&mut self, change: WriteKind, kv: KeyValue) -> Result<(), Failure> {
         let KeyValue { key, value, lease, create_revision, .. } = kv;
         if key.len() > MAX_STORED_KEY {
             let why = format!("the key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii());
@@ -70,22 +70,23 @@ impl Writes {
         }
         let bytes = key.len() + value.len();
         let is_full = self.open.request.success.len() == MAX_OPERATIONS || self.open.bytes + bytes > MAX_BYTES;
-        let is_newer = change == Change::Create && self.open.create_revision.is_some_and(|open| open < create_revision);
+        let is_newer =
+            change == WriteKind::Create && self.open.create_revision.is_some_and(|open| open < create_revision);
         let is_last = self.open.bytes > LONG || self.closed.len() + 1 == MAX_CALLS;
         if self.keys.contains(&key) || is_full || (is_newer && is_last) {
             self.flush().await?;
         } else if is_newer {
             self.close();
         }
-        if change == Change::Create {
+        if change == WriteKind::Create {
             self.open.create_revision = Some(create_revision);
             self.last_created = Some(key.clone());
         }
         self.keys.insert(key.clone());
         self.open.bytes += bytes;
         self.open.request.success.push(match change {
-            Change::Create | Change::Update => PutRequest { key, value, lease, ..Default::default() }.into(),
-            Change::Delete => RequestOp::from(DeleteRangeRequest { key, ..Default::default() }),
+            WriteKind::Create | WriteKind::Update => PutRequest { key, value, lease, ..Default::default() }.into(),
+            WriteKind::Delete => RequestOp::from(DeleteRangeRequest { key, ..Default::default() }),
         });
         Ok(())
     }

@@ -18,13 +18,13 @@ pub(super) struct Layout {
     /// The cluster's name.
     pub(super) cluster: String,
     pub(super) dir: PathBuf,
-    pub(super) registry: Place,
-    pub(super) nodes: Vec<Place>,
+    pub(super) registry: ProcessSpec,
+    pub(super) nodes: Vec<ProcessSpec>,
 }
 
 /// One process.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ProcessSpec {
     pub(super) name: String,
     pub(super) program: PathBuf,
     pub(super) args: Vec<String>,
@@ -34,7 +34,7 @@ pub(super) struct Place {
     pub(super) log: PathBuf,
 }
 
-impl Place {
+impl ProcessSpec {
     pub(super) fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.http)
     }
@@ -66,7 +66,7 @@ impl Layout {
         let registry_http = ports.take(registry_port, "the registry", "--registry-port").await?;
         let path = |name: &str| dir.join(name).display().to_string();
         let address = |port: u16| format!("127.0.0.1:{port}");
-        let registry = Place {
+        let registry = ProcessSpec {
             name: "registry".to_owned(),
             program: registry_program,
             args: vec!["--http".into(), address(registry_http), "--data-dir".into(), path("registry")],
@@ -74,7 +74,7 @@ impl Layout {
             peer: None,
             log: dir.join("registry.log"),
         };
-        let mut places = Vec::new();
+        let mut specs = Vec::new();
         for number in 1..=u16::from(nodes) {
             let name = format!("n{number}");
             let wanted = |offset: u16| match base_port {
@@ -99,13 +99,13 @@ impl Layout {
             let args = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
             let program = node_program.clone();
             let log = dir.join(format!("{name}.log"));
-            places.push(Place { name, program, args, http, peer: Some(peer), log });
+            specs.push(ProcessSpec { name, program, args, http, peer: Some(peer), log });
         }
-        Ok(Self { cluster: cluster.to_owned(), dir, registry, nodes: places })
+        Ok(Self { cluster: cluster.to_owned(), dir, registry, nodes: specs })
     }
 
     /// All processes, the registry first.
-    pub(super) fn places(&self) -> impl Iterator<Item = &Place> {
+    pub(super) fn specs(&self) -> impl Iterator<Item = &ProcessSpec> {
         std::iter::once(&self.registry).chain(&self.nodes)
     }
 }

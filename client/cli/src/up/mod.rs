@@ -112,8 +112,8 @@ async fn start<'a>(
     stop: &mut Stop,
     format: Format,
 ) -> Result<bool, Failure> {
-    for place in layout.places() {
-        children.push(Child::start(place)?);
+    for spec in layout.specs() {
+        children.push(Child::start(spec)?);
     }
     let show = format == Format::Table && io::stderr().is_terminal();
     let (ready, left) = tokio::select! {
@@ -128,7 +128,7 @@ async fn start<'a>(
         ));
     }
     // The cluster does not use their data any more, so they may be killed.
-    children.retain(|child| !left.contains(&child.place.name));
+    children.retain(|child| !left.contains(&child.spec.name));
     introduce(layout, children, ready, format)?;
     Ok(true)
 }
@@ -162,20 +162,20 @@ struct Shown<'a> {
 
 impl<'a> Shown<'a> {
     fn of(child: &Child<'a>) -> Self {
-        let place = child.place;
-        Self { name: &place.name, http: place.url(), peer_port: place.peer, pid: child.pid, log: &place.log }
+        let spec = child.spec;
+        Self { name: &spec.name, http: spec.url(), peer_port: spec.peer, pid: child.pid, log: &spec.log }
     }
 }
 
 fn row(child: &Child<'_>) -> [String; 5] {
-    let place = child.place;
-    let peer = place.peer.map_or("-".to_owned(), |port| port.to_string());
-    [place.name.clone(), place.url(), peer, child.pid.to_string(), place.log.display().to_string()]
+    let spec = child.spec;
+    let peer = spec.peer.map_or("-".to_owned(), |port| port.to_string());
+    [spec.name.clone(), spec.url(), peer, child.pid.to_string(), spec.log.display().to_string()]
 }
 
 fn what_next(layout: &Layout, children: &[Child<'_>]) -> String {
     // The registry is the first child.
-    let other = children.get(2).or(children.last()).map_or_else(String::new, |child| child.place.url());
+    let other = children.get(2).or(children.last()).map_or_else(String::new, |child| child.spec.url());
     let name = layout.cluster.as_str();
     let cluster = if name == "muster" { String::new() } else { format!(" MUSTER_CLUSTER={}", output::quoted(name)) };
     // With the registry's address, the commands work even after any node is killed.
@@ -195,11 +195,11 @@ async fn watch(children: &mut [Child<'_>], stop: &mut Stop) -> Result<(), Failur
             () = stop.wait() => return Ok(()),
         };
         match ended {
-            Some(Ended { place, how }) => say(&format!(
+            Some(Ended { spec, how }) => say(&format!(
                 "{} has ended ({how}); the others continue. Its log is {}\n  To start it again: {}",
-                place.name,
-                place.log.display(),
-                place.command_line()
+                spec.name,
+                spec.log.display(),
+                spec.command_line()
             )),
             None => return Err(Failure::new(Status::Failed, "all processes have ended; see their logs")),
         }

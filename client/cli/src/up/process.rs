@@ -8,14 +8,14 @@ use std::process::{ExitStatus, Stdio};
 use futures_util::future::{join_all, select_all};
 use rustix::process::Signal;
 
-use super::layout::Place;
+use super::layout::ProcessSpec;
 use crate::child::Watchdog;
 use crate::failure::{Failure, Status};
 
 /// A process that was started.
 #[derive(Debug)]
 pub(super) struct Child<'a> {
-    pub(super) place: &'a Place,
+    pub(super) spec: &'a ProcessSpec,
     pub(super) pid: u32,
     process: tokio::process::Child,
     watchdog: Watchdog,
@@ -26,16 +26,16 @@ pub(super) struct Child<'a> {
 /// The end of a process.
 #[derive(Debug)]
 pub(super) struct Ended<'a> {
-    pub(super) place: &'a Place,
+    pub(super) spec: &'a ProcessSpec,
     pub(super) how: String,
 }
 
 impl<'a> Child<'a> {
-    pub(super) fn start(place: &'a Place) -> Result<Self, Failure> {
-        let log = OpenOptions::new().create(true).append(true).open(&place.log)?;
+    pub(super) fn start(spec: &'a ProcessSpec) -> Result<Self, Failure> {
+        let log = OpenOptions::new().create(true).append(true).open(&spec.log)?;
         let mut watchdog = Watchdog::start();
-        let process = tokio::process::Command::new(&place.program)
-            .args(&place.args)
+        let process = tokio::process::Command::new(&spec.program)
+            .args(&spec.args)
             // That file has the flags of this program. All other variables apply to the children too.
             .env_remove("MUSTER_CONFIG")
             .stdin(Stdio::null())
@@ -45,12 +45,12 @@ impl<'a> Child<'a> {
             .kill_on_drop(true)
             .spawn();
         let process = process.map_err(|error| {
-            Failure::new(Status::Failed, format!("{} cannot be started: {error}", place.program.display()))
+            Failure::new(Status::Failed, format!("{} cannot be started: {error}", spec.program.display()))
         })?;
         let pid =
-            process.id().ok_or_else(|| Failure::new(Status::Failed, format!("{} has no process id", place.name)))?;
+            process.id().ok_or_else(|| Failure::new(Status::Failed, format!("{} has no process id", spec.name)))?;
         watchdog.guard(pid);
-        Ok(Self { place, pid, process, watchdog, ended: false })
+        Ok(Self { spec, pid, process, watchdog, ended: false })
     }
 
     /// Sends SIGTERM.
@@ -68,7 +68,7 @@ impl<'a> Child<'a> {
             Err(error) => error.to_string(),
         };
         self.watchdog.dismiss();
-        Ended { place: self.place, how }
+        Ended { spec: self.spec, how }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::failure::{Failure, Status};
 /// 50 ms between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// 10 s between messages if there is no progress bar.
-const WORD: Duration = Duration::from_secs(10);
+const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// How much of its log is shown if a process ends too early.
 const LAST_LINES: usize = 5;
 
@@ -31,8 +31,8 @@ pub(super) async fn wait(
     let left = tokio::select! {
         left = everyone(layout, show) => left?,
         Some(ended) = process::any_ended(children) => {
-            let name = &ended.place.name;
-            let log = &ended.place.log;
+            let name = &ended.spec.name;
+            let log = &ended.spec.log;
             let what = format!("{name} ended before it was ready ({}); the others were stopped", ended.how);
             return Err(Failure::new(Status::Failed, format!("{what}. The end of {}:\n{}", log.display(), tail(log))));
         }
@@ -42,9 +42,9 @@ pub(super) async fn wait(
 
 async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
     let registry = Registry::new(&layout.registry.url())?;
-    let nodes = layout.nodes.iter().map(|place| {
-        let client = Client::builder().endpoint(place.url()).discovery(false).attempt_timeout(Duration::from_secs(1));
-        Ok((place.name.as_str(), client.build()?))
+    let nodes = layout.nodes.iter().map(|spec| {
+        let client = Client::builder().endpoint(spec.url()).discovery(false).attempt_timeout(Duration::from_secs(1));
+        Ok((spec.name.as_str(), client.build()?))
     });
     let nodes = nodes.collect::<Result<Vec<_>, muster_client::Error>>()?;
     let bar = if show { ProgressBar::new(1 + nodes.len() as u64) } else { ProgressBar::hidden() };
@@ -78,7 +78,7 @@ async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
         }
         bar.set_position((1 + nodes.len() - waiting.len()) as u64);
         bar.set_message(format!("waiting for {}", waiting.join("; ")));
-        if !show && said.elapsed() > WORD {
+        if !show && said.elapsed() > MESSAGE_INTERVAL {
             said = Instant::now();
             super::say(&format!("still waiting for {}", waiting.join("; ")));
         }

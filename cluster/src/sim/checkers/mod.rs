@@ -113,8 +113,8 @@ impl Checks {
     }
 }
 
-fn keep(broken: &mut Vec<String>, at: Duration, judged: Result<(), String>) {
-    if let Err(what) = judged
+fn keep(broken: &mut Vec<String>, at: Duration, checked: Result<(), String>) {
+    if let Err(what) = checked
         && broken.len() < KEPT
     {
         broken.push(format!("{:.3}s: {what}", at.as_secs_f64()));

@@ -141,7 +141,7 @@ async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -
     let allow = || gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
     allow()?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _aside = call.app.admission.await_others(call.caller.address)?;
+    let _permit = call.app.admission.await_others(call.caller.address)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
     let request = LockRequest {
         name: name.clone(),

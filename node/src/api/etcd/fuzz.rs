@@ -55,13 +55,13 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
 }
 
 /// The header `Authorization`. No mutation of a token is valid without the secret that signed it.
-pub(crate) fn proof(bytes: &[u8]) {
+pub(crate) fn credentials(bytes: &[u8]) {
     let user = UserChange::AddUser("alice".to_owned(), Secrets { hash: None, signer: [7; 32] });
     assert!(Logins::new().check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none());
     let _ = (login::basic(bytes), login::given_hash(&String::from_utf8_lossy(bytes)));
 }
 
-pub(crate) fn proof_samples() -> Vec<Vec<u8>> {
+pub(crate) fn credentials_samples() -> Vec<Vec<u8>> {
     let hash = "JDJhJDEwJE45cW84dUxPaWNrZ3gyWk1SWm9NeWVJalpBZ2NmbDdwOTJsZEd4YWQ2OExKWmRMMTdsaFd5";
     assert!(login::given_hash(hash).is_ok());
     ["Basic YWxpY2U6c2VjcmV0", "Bearer AAAA_____wBhbGljZQ.AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA", hash]

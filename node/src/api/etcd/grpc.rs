@@ -17,7 +17,7 @@ use muster_etcd_wire::{Code, Method, Status};
 use muster_listener::{Grpc, Peer, Remote, unless_reset};
 use tokio::time::{sleep, timeout};
 
-use super::{Codec, Head, Reply, Requests};
+use super::{CallMetadata, Codec, Reply, Requests};
 use crate::api::AppState;
 
 /// A client has 30 s to send a request, and to read each piece of a response.
@@ -65,10 +65,10 @@ async fn serve(
 async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer) -> Result<Reply, Status> {
     let method = Method::of_grpc(head.uri.path()).ok_or_else(|| super::unknown_method(head.uri.path()))?;
     let header = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
-    let head = Head {
+    let head = CallMetadata {
         method,
         codec: Codec::Grpc,
-        proof: header("token").or_else(|| header(AUTHORIZATION.as_str())),
+        credentials: header("token").or_else(|| header(AUTHORIZATION.as_str())),
         peer: Some(peer),
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("hasleader") == Some(b"true"),

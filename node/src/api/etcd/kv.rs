@@ -122,13 +122,13 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     } else {
         let deadline = Instant::now() + call.timeout;
         let _hold = keyspace.hold_history(txn.oldest_read());
-        let ran = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
-        let revision = ran.revision;
+        let outcome = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
+        let revision = outcome.revision;
         // Most transactions read nothing in the branch that they take, and need no thread.
-        match reads.respond_without_reading(&txn, &ran) {
+        match reads.respond_without_reading(&txn, &outcome) {
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
-                let read = move |reader: &Reader| reads.respond(&txn, &ran, reader);
+                let read = move |reader: &Reader| reads.respond(&txn, &outcome, reader);
                 let response = Box::pin(keyspace.read_results(revision, deadline, read)).await?;
                 // The log does not say which previous values the client wants, so the replicas have not checked them.
                 allow_reads()
@@ -249,37 +249,41 @@ impl Reads {
     }
 
     /// The response without its header.
-    fn respond(&self, txn: &Txn, ran: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
+    fn respond(&self, txn: &Txn, outcome: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
         let mut room = MAX_AT_ONCE;
-        self.respond_with(txn, ran, |query, steps, at| query.whole(&reader.before_step(ran, steps, at)?, &mut room))
+        self.respond_with(txn, outcome, |query, steps, at| {
+            query.whole(&reader.before_step(outcome, steps, at)?, &mut room)
+        })
     }
 
     /// The response without its header, if no step that ran returns keys.
-    fn respond_without_reading(&self, txn: &Txn, ran: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
-        self.respond_with(txn, ran, |_, _, _| Err(NeedsReader))
+    fn respond_without_reading(&self, txn: &Txn, outcome: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
+        self.respond_with(txn, outcome, |_, _, _| Err(NeedsReader))
     }
 
     /// Builds a response. `read` gets the query of a step, all steps that ran, and the index of that step.
     fn respond_with<E>(
         &self,
         txn: &Txn,
-        ran: &TxnOutcome,
+        outcome: &TxnOutcome,
         mut read: impl FnMut(&Query, &[&Step], usize) -> Result<pb::RangeResponse, E>,
     ) -> Result<TxnResponse, E> {
-        let steps = txn.steps(&ran.path);
+        let steps = txn.steps(&outcome.path);
         let mut at = 0;
-        let before = ran.revision - u64::from(ran.changes(&steps));
-        self.walk(&mut ran.path.iter(), &mut |query| {
+        let before = outcome.revision - u64::from(outcome.changes(&steps));
+        self.walk(&mut outcome.path.iter(), &mut |query| {
             let step = steps[at];
-            let existed = ran.existed[at];
+            let existed = outcome.existed[at];
             let mut range = match query {
                 Some(query) if existed > 0 || matches!(step, Step::Read(_)) => read(query, &steps, at)?,
                 _ => pb::RangeResponse::default(),
             };
             at += 1;
             // Each result has the revision of the store after its step.
-            let header =
-                Some(Header { revision: (before + u64::from(ran.changes(&steps[..at]))) as i64, ..Header::default() });
+            let header = Some(Header {
+                revision: (before + u64::from(outcome.changes(&steps[..at]))) as i64,
+                ..Header::default()
+            });
             let mut result = ResponseOp::default();
             match step {
                 Step::Put(_) => result.response_put = Some(PutResponse { header, prev_kv: range.kvs.pop() }),

@@ -70,10 +70,10 @@ pub(super) struct Etcd {
 }
 
 /// The metadata of a call, as a transport has read it.
-pub(super) struct Head<'a> {
+pub(super) struct CallMetadata<'a> {
     pub(super) method: Method,
     pub(super) codec: Codec,
-    pub(super) proof: Option<&'a [u8]>,
+    pub(super) credentials: Option<&'a [u8]>,
     pub(super) peer: Option<&'a Peer>,
     pub(super) timeout: Option<Duration>,
     /// The metadata `hasleader`.
@@ -151,7 +151,7 @@ fn level(method: Method) -> Level {
 /// and returns what must stay reserved until the call is answered.
 pub(super) async fn answer<R>(
     app: &Arc<AppState>,
-    head: Head<'_>,
+    head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let method = head.method;
@@ -170,41 +170,41 @@ pub(super) async fn answer<R>(
 
 async fn admit<R>(
     app: &Arc<AppState>,
-    head: Head<'_>,
+    head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
-    let Head { method, codec, proof, peer, timeout, needs_leader } = head;
-    let objection = peer.and_then(|peer| peer.objection);
-    if let Some(objection) = objection
+    let CallMetadata { method, codec, credentials, peer, timeout, needs_leader } = head;
+    let missing_credential = peer.and_then(|peer| peer.missing_credential);
+    if let Some(missing_credential) = missing_credential
         && !is_health(method)
     {
-        return Err(Status::new(Code::Unauthenticated, objection));
+        return Err(Status::new(Code::Unauthenticated, missing_credential));
     }
     // Health checks need no certificate, so they must not reveal whether a password is right.
-    let proof = proof.filter(|_| !is_health(method));
+    let credentials = credentials.filter(|_| !is_health(method));
     // Before any wait, so that users keep their connections while there is no leader.
     if let Some(peer) = peer
         && !is_health(method)
     {
-        app.gate.recognize(proof, peer);
+        app.gate.recognize(credentials, peer);
     }
     if needs_leader && app.keyspace.leader().is_none() {
-        let _place = app.admission.unidentified(peer)?;
+        let _permit = app.admission.unidentified(peer)?;
         Box::pin(require_leader(app)).await?;
     }
     let timeout = timeout.map_or(MAX_WAIT, |given| given.min(MAX_WAIT));
     if !is_health(method) && (!works_alone(method) || app.keyspace.has_data().is_err()) {
-        let _place = app.admission.unidentified(peer)?;
+        let _permit = app.admission.unidentified(peer)?;
         app.keyspace.await_leader_contact(timeout).await?;
     }
     if !is_health(method) && app.keyspace.history().is_none() {
         // Before that, the store is at revision 0, which clients take for an error.
         Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
     }
-    let caller = app.gate.identify(proof, peer).await?;
+    let caller = app.gate.identify(credentials, peer).await?;
     app.gate.allow(&caller, level(method))?;
     let denial = if level(method) == Level::Anyone { app.gate.allow(&caller, Level::User).err() } else { None };
-    let is_unauthenticated = objection.is_some() || denial.is_some();
+    let is_unauthenticated = missing_credential.is_some() || denial.is_some();
     let needs_place = is_unauthenticated && method == Method::HealthWatch;
     let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));
     let place = place.transpose().map_err(|_| Status::OVERLOADED)?;

@@ -26,9 +26,9 @@ use crate::model::{Freshness, Keys, ReadError, Rejection};
 use crate::service::watch::WatchGroup;
 
 /// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
-const PROGRESS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The node drops a request for progress if the watches do not reach one revision within a second.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// 1.5 MiB, as in etcd.
 const FRAGMENT: usize = 3 << 19;
@@ -87,7 +87,7 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         share: None,
         sent: 0,
         asked: None,
-        next_progress: Instant::now() + PROGRESS,
+        next_progress: Instant::now() + PROGRESS_INTERVAL,
     };
     let next = async |mut watches: Box<Watches>| Ok(Some((watches.next().await?, watches)));
     Reply::Many(stream::try_unfold(Box::new(watches), next).boxed_local())
@@ -139,7 +139,7 @@ impl Watches {
         } else if let Some(cancel) = request.cancel_request {
             self.cancel(self.response(cancel.watch_id, revision));
         } else if request.progress_request.is_some() {
-            self.asked = Some((revision, Instant::now() + PATIENCE));
+            self.asked = Some((revision, Instant::now() + PROGRESS_TIMEOUT));
         }
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Watches {
     fn report_quiet_watches(&mut self) {
         let latest = self.call.app.keyspace.revision();
         let mut due = Vec::new();
-        self.next_progress = Instant::now() + PROGRESS;
+        self.next_progress = Instant::now() + PROGRESS_INTERVAL;
         for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_quiet.is_some()) {
             let progress = (open.progress)().min(latest);
             if open.is_quiet.replace(true) == Some(true) && progress >= open.start {

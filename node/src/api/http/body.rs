@@ -52,9 +52,9 @@ pub(super) async fn read(
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
-    let aside = app.admission.await_client();
+    let permit = app.admission.await_client();
     let body = in_time(length, collect(payload, declared, limit, &mut share)).await?;
-    aside.back()?;
+    permit.resume()?;
     app.metrics.received(body.len());
     super::allow_again(app, request)?;
     Ok((body, share))

@@ -20,7 +20,7 @@ use super::openapi::responses::*;
 use super::query::Query;
 use super::{answer, body, unless_left};
 use crate::api::AppState;
-use crate::api::etcd::{self, Codec, Head, Reply, Requests, VERSION};
+use crate::api::etcd::{self, CallMetadata, Codec, Reply, Requests, VERSION};
 
 /// The releases of etcd, with three numbers each.
 #[derive(Serialize)]
@@ -126,10 +126,10 @@ pub(super) async fn post(
 async fn call(app: &Arc<AppState>, request: &HttpRequest, payload: Payload, method: Method) -> Result<Reply, Status> {
     let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     let peer = muster_listener::peer(request);
-    let head = Head {
+    let head = CallMetadata {
         method,
         codec: Codec::Json,
-        proof: header(AUTHORIZATION.as_str()).or_else(|| header("grpc-metadata-token")),
+        credentials: header(AUTHORIZATION.as_str()).or_else(|| header("grpc-metadata-token")),
         peer: peer.as_deref(),
         timeout: header("grpc-timeout").and_then(grpc::timeout),
         needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),

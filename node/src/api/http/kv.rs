@@ -72,7 +72,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
         (None, Some(wait)) => Box::pin(long_poll(app, request, &key, &conditions, freshness, wait, timeout)).await?,
         (_, None) => {
-            let _aside = aside(app, request, freshness)?;
+            let _permit = wait_permit(app, request, freshness)?;
             app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
         }
     };
@@ -99,7 +99,7 @@ async fn long_poll(
     timeout: Duration,
 ) -> Result<Reading<Option<Versioned>>, ApiError> {
     let until = Instant::now() + wait;
-    let _aside = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.admission.await_others(request.peer_addr())?;
     // A node that is behind the client must not report its older value as a change.
     app.keyspace.catch_up(conditions.newest_known(), Instant::now() + timeout).await?;
     let mut is_over = false;
@@ -240,9 +240,9 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     allow()?;
     // Taken first: a page from before the history began cannot be continued at its revision.
     let history = app.keyspace.history();
-    let aside = aside(app, request, freshness)?;
+    let permit = wait_permit(app, request, freshness)?;
     let reading = app.keyspace.list(wanted, freshness, timeout).await?;
-    drop(aside);
+    drop(permit);
     allow()?;
     // Checked before the page is encoded, which costs many times as much as reading it.
     app.outgoing.has_room(request.peer_addr(), reading.data.size() / 3 * 4)?;
@@ -276,9 +276,9 @@ pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str
     query.finish()?;
     let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
     allow()?;
-    let aside = aside(app, request, freshness)?;
+    let permit = wait_permit(app, request, freshness)?;
     let reading = app.keyspace.versions(key.clone(), revision, limit, freshness, timeout).await?;
-    drop(aside);
+    drop(permit);
     allow()?;
     let (versions, more) = &reading.data;
     let events =
@@ -314,7 +314,7 @@ pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payl
 }
 
 /// Sets a read aside that waits for a later revision. It may wait for a minute, and takes no other request's place.
-pub(super) fn aside<'a>(
+pub(super) fn wait_permit<'a>(
     app: &'a AppState,
     request: &HttpRequest,
     freshness: Freshness,
@@ -404,7 +404,7 @@ pub(super) async fn write(
 ) -> Result<Written, ApiError> {
     if !app.keyspace.is_in_touch() {
         Box::pin(app.keyspace.await_leader_contact(options.timeout)).await?;
-        Box::pin(super::let_in(app, request, Level::User)).await?;
+        Box::pin(super::authenticate(app, request, Level::User)).await?;
     }
     let origin = options.origin(request, &operation)?;
     app.gate.allow_operation(&caller(request), &operation)?;

@@ -60,9 +60,9 @@ fn only_reads(request: &HttpRequest) -> bool {
 }
 
 /// Identifies the client, checks its level, and stores it in the request.
-async fn let_in(app: &AppState, request: &HttpRequest, level: Level) -> Result<(), ApiError> {
-    let proof = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let caller = app.gate.identify(proof, muster_listener::peer(request).as_deref()).await?;
+async fn authenticate(app: &AppState, request: &HttpRequest, level: Level) -> Result<(), ApiError> {
+    let credentials = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
+    let caller = app.gate.identify(credentials, muster_listener::peer(request).as_deref()).await?;
     app.gate.allow(&caller, level)?;
     request.extensions_mut().insert(caller);
     Ok(())
@@ -98,12 +98,12 @@ async fn guarded(
         // The ring works without a leader, and then goes by the users that this node has.
         app.keyspace.has_data()?;
     } else if (needs_leader || at.route == Route::Backup) && !app.keyspace.is_in_touch() {
-        let _place = app.admission.unidentified(muster_listener::peer(request).as_deref())?;
+        let _permit = app.admission.unidentified(muster_listener::peer(request).as_deref())?;
         Box::pin(app.keyspace.await_leader_contact(Query::timeout_of(request))).await?;
     }
     // Without users, only the log of changes needs the caller.
     if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
-        Box::pin(let_in(app, request, level)).await?;
+        Box::pin(authenticate(app, request, level)).await?;
     }
     // actix copies this future several times for each request, so handlers are boxed. The most frequent one is small.
     let response = match at.route {

@@ -26,7 +26,7 @@ use super::openapi::{params, responses::*};
 use super::query::{Query, bad};
 use super::{answer, body, idempotency};
 use crate::api::AppState;
-use crate::service::ring::{COPIES, Change, Found, Keys, RingRequest};
+use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -217,7 +217,7 @@ async fn write(
     let WriteOptions { id, sent_before, seen, consistency, timeout } = options;
     // With another value, the same `Idempotency-Key` marks another write.
     let id = id ^ value.as_ref().map_or(0, |value| xxh3_64(value));
-    let change = Change { id, sent_before, seen, value, content_type };
+    let change = RingChange { id, sent_before, seen, value, content_type };
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
     let context = found.record.vector().to_context(name.as_bytes());

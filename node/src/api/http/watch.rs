@@ -108,11 +108,11 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
         return Err(query::bad("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
     let began = Instant::now();
-    let aside = kv::aside(app, request, freshness)?;
+    let permit = kv::wait_permit(app, request, freshness)?;
     let caller = caller(request);
     app.gate.allow_read(&caller, &keys)?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
-    drop(aside);
+    drop(permit);
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
         refuse_future(app, request, from - 1, began + timeout).await?;
     }
@@ -140,7 +140,7 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
 /// Waits until this node has the revision that the client has `seen`. The client may have it from a deleted cluster, and
 /// its watch would then skip every change up to that revision.
 async fn refuse_future(app: &AppState, request: &HttpRequest, seen: u64, deadline: Instant) -> Result<(), ApiError> {
-    let _aside = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.admission.await_others(request.peer_addr())?;
     app.keyspace.catch_up(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
@@ -184,7 +184,7 @@ async fn poll(
     previous: bool,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
-    let _aside = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.admission.await_others(request.peer_addr())?;
     let mut events = Vec::<json::Event>::new();
     let mut bytes = 0;
     let latest = app.keyspace.revision();

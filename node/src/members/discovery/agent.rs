@@ -85,11 +85,11 @@ impl Picture {
 /// The handle. Clones share one agent; it ends when `leave` or `stop` is called, or the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Discovery {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<AgentShared>,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct AgentShared {
     pub(super) id: Uuid,
     pub(super) registries: Vec<Registry>,
     registration: watch::Sender<Registration>,
@@ -98,7 +98,7 @@ pub(super) struct Shared {
     tasks: TaskTracker,
 }
 
-impl Drop for Shared {
+impl Drop for AgentShared {
     fn drop(&mut self) {
         self.end.cancel();
     }
@@ -130,7 +130,7 @@ impl Discovery {
         let own = registration.cluster_id;
         let replaced = registration.replaces.clone();
         let picture = watch::Sender::new(Picture { own, replaced, ..Picture::default() });
-        let shared = Shared {
+        let shared = AgentShared {
             id,
             registries,
             registration: watch::Sender::new(registration),

@@ -55,7 +55,7 @@ pub enum Settled {
 
 /// The consequence of a registry's refusal to record a founding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refusal {
+enum NextStep {
     /// Another cluster exists, or its founder goes on.
     Join(Uuid),
     /// The other founder will give way, or a person has to decide.
@@ -63,11 +63,11 @@ enum Refusal {
 }
 
 /// `decides`: the registry is the first of this node.
-fn refusal(me: Uuid, recorded: Option<registry::Standing>, decides: bool) -> Refusal {
+fn refusal(me: Uuid, recorded: Option<registry::Standing>, decides: bool) -> NextStep {
     match recorded {
-        Some(registry::Standing { founder: Some(founder), .. }) if !decides && founder >= me => Refusal::Again,
-        Some(registry::Standing { cluster_id, .. }) => Refusal::Join(cluster_id),
-        None => Refusal::Again,
+        Some(registry::Standing { founder: Some(founder), .. }) if !decides && founder >= me => NextStep::Again,
+        Some(registry::Standing { cluster_id, .. }) => NextStep::Join(cluster_id),
+        None => NextStep::Again,
     }
 }
 
@@ -96,8 +96,8 @@ impl Discovery {
                         info!("this node founds cluster {id}");
                         return Ok(Settled::Founder { cluster_id: id });
                     }
-                    Err((Refusal::Join(other), _)) => Some(other),
-                    Err((Refusal::Again, why)) => {
+                    Err((NextStep::Join(other), _)) => Some(other),
+                    Err((NextStep::Again, why)) => {
                         if told != why {
                             info!("the founding of cluster {id} is not recorded yet: {why}");
                             told = why;
@@ -161,14 +161,14 @@ impl Discovery {
     }
 
     /// Has the first registry record that this node founds the cluster, and then the others that answer.
-    async fn record(&self, cluster_id: Uuid) -> Result<(), (Refusal, String)> {
+    async fn record(&self, cluster_id: Uuid) -> Result<(), (NextStep, String)> {
         let Some((first, others)) = self.shared.registries.split_first() else { return Ok(()) };
         self.record_at(first, cluster_id, true).await?;
         let others = others.iter().map(|registry| self.record_at(registry, cluster_id, false));
         futures_util::future::join_all(others).await.into_iter().collect()
     }
 
-    async fn record_at(&self, registry: &Registry, cluster_id: Uuid, decides: bool) -> Result<(), (Refusal, String)> {
+    async fn record_at(&self, registry: &Registry, cluster_id: Uuid, decides: bool) -> Result<(), (NextStep, String)> {
         let me = self.shared.id;
         match registry.record(&self.cluster(), &Founding { cluster_id, founder: me }).await {
             Ok(Recorded::No(recorded)) => {
@@ -177,7 +177,7 @@ impl Discovery {
                 let why = format!("registry {} knows {other} under this name", registry.endpoint());
                 Err((refusal(me, recorded, decides), why))
             }
-            Err(error) if decides => Err((Refusal::Again, error.to_string())),
+            Err(error) if decides => Err((NextStep::Again, error.to_string())),
             Ok(Recorded::Yes) | Err(_) => Ok(()),
         }
     }
@@ -223,7 +223,7 @@ mod tests {
                 let other = registry::Standing { cluster_id: id(holder + 10), founder: Some(id(holder)) };
                 if holder == founder {
                     step[founder] += 1;
-                } else if refusal(id(founder), Some(other), step[founder] == 0) == Refusal::Again {
+                } else if refusal(id(founder), Some(other), step[founder] == 0) == NextStep::Again {
                     step[founder] = 0;
                 } else {
                     gone[founder] = true;

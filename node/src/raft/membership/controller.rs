@@ -10,7 +10,7 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::rules::{self, CAUGHT_UP, Change, Life, View};
+use super::rules::{self, CAUGHT_UP, Life, MembershipChange, View};
 use crate::members::roster::Roster;
 use crate::model::settings;
 use crate::raft::types::{Node, NodeId};
@@ -130,15 +130,15 @@ fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
     }
 }
 
-async fn make(cluster: &ClusterView, change: Change, refused: &mut String) {
+async fn make(cluster: &ClusterView, change: MembershipChange, refused: &mut String) {
     let roster = cluster.roster();
     let node = |id: &Uuid| (NodeId(*id), Node { name: roster.name(*id) });
     let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
     let members = match &change {
-        Change::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
-        Change::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
-        Change::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
-        Change::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(ids(voters)),
+        MembershipChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
+        MembershipChange::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
+        MembershipChange::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
+        MembershipChange::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(ids(voters)),
     };
     let told = describe(&change, &roster);
     match timeout(CHANGE_TIMEOUT, cluster.raft.change_membership(members, true)).await {
@@ -154,13 +154,13 @@ async fn make(cluster: &ClusterView, change: Change, refused: &mut String) {
     }
 }
 
-fn describe(change: &Change, roster: &Roster) -> String {
+fn describe(change: &MembershipChange, roster: &Roster) -> String {
     let names = |ids: &BTreeSet<Uuid>| ids.iter().map(|id| roster.name(*id)).collect::<Vec<_>>().join(", ");
     match change {
-        Change::Finish => "finished an interrupted change of the voters".to_owned(),
-        Change::AddLearners(new) => format!("added as learners: {}", names(new)),
-        Change::Forget(lost) => format!("removed learners: {}", names(lost)),
-        Change::SetVoters(voters) => format!("the voters are now {}", names(voters)),
+        MembershipChange::Finish => "finished an interrupted change of the voters".to_owned(),
+        MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
+        MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
+        MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) enum Life {
 
 /// One change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum MembershipChange {
     /// Finish a joint change.
     Finish,
     /// Let these replicate, as learners.
@@ -79,40 +79,40 @@ pub(crate) enum Change {
 }
 
 /// The next change, if one is due.
-pub(crate) fn next_change(view: &View) -> Option<Change> {
+pub(crate) fn next_change(view: &View) -> Option<MembershipChange> {
     if view.joint {
-        return Some(Change::Finish);
+        return Some(MembershipChange::Finish);
     }
     newcomers(view).or_else(|| retire(view)).or_else(|| voters(view)).or_else(|| lost_learners(view))
 }
 
-fn newcomers(view: &View) -> Option<Change> {
+fn newcomers(view: &View) -> Option<MembershipChange> {
     let replicates = |id: &Uuid| view.voters.contains(id) || view.learners.contains_key(id);
     let new = view.nodes.iter().filter(|(id, node)| node.eligible && node.life == Life::Alive && !replicates(id));
     let new: BTreeSet<Uuid> = new.map(|(id, _)| *id).collect();
-    (!new.is_empty()).then_some(Change::AddLearners(new))
+    (!new.is_empty()).then_some(MembershipChange::AddLearners(new))
 }
 
 /// Takes the vote from a removed node, as long as the live voters are a majority before and after. A removed leader
 /// hands over first.
-fn retire(view: &View) -> Option<Change> {
+fn retire(view: &View) -> Option<MembershipChange> {
     let retired = |id: &&Uuid| **id != view.leader && view.nodes.get(*id).is_some_and(|node| !node.eligible);
     let live = |id: &&Uuid| view.nodes.get(*id).is_some_and(|node| node.life == Life::Alive);
     let live: BTreeSet<Uuid> = view.voters.iter().filter(live).copied().collect();
     let out = *view.voters.iter().filter(retired).find(|id| may_leave(&view.voters, &live, **id))?;
     let mut voters = view.voters.clone();
     voters.remove(&out);
-    Some(Change::SetVoters(voters))
+    Some(MembershipChange::SetVoters(voters))
 }
 
-fn lost_learners(view: &View) -> Option<Change> {
+fn lost_learners(view: &View) -> Option<MembershipChange> {
     let long_dead = |life| matches!(life, Life::Dead(since) if since >= view.replace_after);
     let gone = |id: &&Uuid| view.nodes.get(id).is_some_and(|node| !node.eligible || long_dead(node.life));
     let lost: BTreeSet<Uuid> = view.learners.keys().filter(gone).copied().collect();
-    (!lost.is_empty()).then_some(Change::Forget(lost))
+    (!lost.is_empty()).then_some(MembershipChange::Forget(lost))
 }
 
-fn voters(view: &View) -> Option<Change> {
+fn voters(view: &View) -> Option<MembershipChange> {
     let life = |id: &Uuid| view.nodes.get(id).map_or(Life::Doubtful, |node| node.life);
     let dead: Vec<Uuid> = view.voters.iter().filter(|id| life(id) != Life::Alive).copied().collect();
     if !dead.is_empty() {
@@ -135,7 +135,7 @@ fn ready(view: &View) -> Vec<(Uuid, Duration)> {
     ready
 }
 
-fn promote(view: &View, seats: usize) -> Option<Change> {
+fn promote(view: &View, seats: usize) -> Option<MembershipChange> {
     // A voter that has just died still counts as alive. If its machine came back with an empty disk, as a new node,
     // that one would get a seat of its own, and the dead voter would keep its seat for good.
     let others = view.voters.iter().filter(|id| **id != view.leader).filter_map(|id| view.nodes.get(id));
@@ -152,11 +152,11 @@ fn promote(view: &View, seats: usize) -> Option<Change> {
         return None;
     }
     let voters = view.voters.iter().copied().chain(ready.into_iter().map(|(id, _)| id));
-    Some(Change::SetVoters(voters.collect()))
+    Some(MembershipChange::SetVoters(voters.collect()))
 }
 
 /// Puts a learner into the place of the voter that has been dead for longest, when it has been so for long enough.
-fn replace(view: &View, dead: &[Uuid]) -> Option<Change> {
+fn replace(view: &View, dead: &[Uuid]) -> Option<MembershipChange> {
     let long_dead = dead.iter().filter_map(|id| match view.nodes.get(id).map(|node| node.life) {
         Some(Life::Dead(since)) if since >= view.replace_after => Some((since, *id)),
         _ => None,
@@ -166,14 +166,14 @@ fn replace(view: &View, dead: &[Uuid]) -> Option<Change> {
     let mut voters = view.voters.clone();
     voters.remove(&out);
     voters.insert(replacement);
-    Some(Change::SetVoters(voters))
+    Some(MembershipChange::SetVoters(voters))
 }
 
 /// Keeps the leader and the lowest ids.
-fn demote(view: &View, seats: usize) -> Change {
+fn demote(view: &View, seats: usize) -> MembershipChange {
     let others = view.voters.iter().filter(|id| **id != view.leader).take(seats - 1);
     let voters = others.copied().chain([view.leader]).collect();
-    Change::SetVoters(voters)
+    MembershipChange::SetVoters(voters)
 }
 
 /// How many more voters may fail before no majority is left.
@@ -209,8 +209,8 @@ mod tests {
     }
 
     /// Node 1 leads. All nodes are alive and have caught up.
-    fn view(voters: &[u128], learners: &[u128], strangers: &[u128]) -> View {
-        let all = voters.iter().chain(learners).chain(strangers);
+    fn view(voters: &[u128], learners: &[u128], newcomers: &[u128]) -> View {
+        let all = voters.iter().chain(learners).chain(newcomers);
         View {
             leader: id(1),
             voters: ids(voters),
@@ -222,14 +222,14 @@ mod tests {
         }
     }
 
-    fn set_voters(voters: &[u128]) -> Option<Change> {
-        Some(Change::SetVoters(ids(voters)))
+    fn set_voters(voters: &[u128]) -> Option<MembershipChange> {
+        Some(MembershipChange::SetVoters(ids(voters)))
     }
 
     #[test]
     fn an_interrupted_change_is_finished_before_anything_else() {
         let view = View { joint: true, ..view(&[1], &[2, 3], &[4]) };
-        assert_eq!(next_change(&view), Some(Change::Finish));
+        assert_eq!(next_change(&view), Some(MembershipChange::Finish));
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         let mut view = view(&[1], &[], &[2, 3, 4]);
         view.nodes.insert(id(3), Node { eligible: false, ..ALIVE });
         view.nodes.insert(id(4), Node { life: Life::Doubtful, ..ALIVE });
-        assert_eq!(next_change(&view), Some(Change::AddLearners(ids(&[2]))));
+        assert_eq!(next_change(&view), Some(MembershipChange::AddLearners(ids(&[2]))));
     }
 
     #[test]
@@ -316,7 +316,7 @@ mod tests {
         let mut lost = view(&[1, 2, 3, 4, 5], &[6, 7], &[]);
         lost.nodes.insert(id(6), Node { life: Life::Dead(Duration::from_secs(300)), ..ALIVE });
         lost.nodes.insert(id(7), Node { eligible: false, ..ALIVE });
-        assert_eq!(next_change(&lost), Some(Change::Forget(ids(&[6, 7]))));
+        assert_eq!(next_change(&lost), Some(MembershipChange::Forget(ids(&[6, 7]))));
         let lowered = View { wanted_voters: 3, leader: id(5), ..view(&[1, 2, 3, 4, 5], &[], &[]) };
         assert_eq!(next_change(&lowered), set_voters(&[1, 2, 5]));
     }

@@ -17,8 +17,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::disqualification::Disqualification;
 use super::memory::Mark;
-use super::objection::Objection;
 use super::verdict::{
     Others, Round, Verdict, barred, check, goes_on_without, knows_later_voters, leaves_no_majority, newer,
 };
@@ -40,7 +40,7 @@ pub struct Eligibility {
     /// Whether it campaigns as well.
     pub may_campaign: bool,
     /// A reason why it must not vote.
-    pub objection: Option<Objection>,
+    pub disqualification: Option<Disqualification>,
     /// The condition that it waits for before it votes; for people.
     waits_for: String,
     /// Other voters that must not vote, by their last answers. This node asks them while there is no leader.
@@ -58,7 +58,7 @@ impl Default for Eligibility {
         Self {
             may_vote: false,
             may_campaign: false,
-            objection: None,
+            disqualification: None,
             waits_for: "this node has just started".to_owned(),
             barred: BTreeSet::new(),
             leaves_no_majority: false,
@@ -76,18 +76,20 @@ impl Eligibility {
 
     /// Why this node must not vote, if so, and what to do; for people.
     pub fn why_barred(&self) -> Option<String> {
-        let objection = self.objection.as_ref()?;
-        match objection {
-            Objection::RolledBack(why) if self.leaves_no_majority => Some(format!(
+        let disqualification = self.disqualification.as_ref()?;
+        match disqualification {
+            Disqualification::RolledBack(why) if self.leaves_no_majority => Some(format!(
                 "the data dir is an old copy ({why}), and too few other voters may vote to elect a leader. If their \
                  disks are old copies too, {CONTINUE}"
             )),
-            Objection::RolledBack(_) | Objection::Duplicate(_) | Objection::Replaced(_) => Some(objection.to_string()),
+            Disqualification::RolledBack(_) | Disqualification::Duplicate(_) | Disqualification::Replaced(_) => {
+                Some(disqualification.to_string())
+            }
         }
     }
 
     pub(super) fn has_duplicate(&self) -> bool {
-        matches!(self.objection, Some(Objection::Duplicate(_)))
+        matches!(self.disqualification, Some(Disqualification::Duplicate(_)))
     }
 }
 
@@ -160,12 +162,12 @@ impl Core {
                 // it.
                 let before = |record: &PeerRecord| PeerRecord { acknowledged: 0, ..record.clone() };
                 if let Some(why) = answers.iter().find_map(|(id, record)| newer(self.held, *id, &before(record))) {
-                    self.object(Objection::RolledBack(why));
+                    self.disqualify(Disqualification::RolledBack(why));
                 }
             }
             Input::Duplicate(why) => {
                 self.duplicate_heard = now;
-                self.object(Objection::Duplicate(why));
+                self.disqualify(Disqualification::Duplicate(why));
             }
             Input::NoDuplicate { held } => self.no_duplicate(now, held),
             Input::LaterLife { heard, held } => self.later_life(now, heard, held),
@@ -177,9 +179,9 @@ impl Core {
     fn answered(&mut self, now: Instant, round: &Round) {
         self.eligibility.barred = barred(round);
         self.eligibility.leaves_no_majority = leaves_no_majority(round);
-        match self.eligibility.objection {
-            Some(Objection::RolledBack(_)) => self.eligibility.replaceable |= goes_on_without(round),
-            Some(Objection::Duplicate(_) | Objection::Replaced(_)) => {}
+        match self.eligibility.disqualification {
+            Some(Disqualification::RolledBack(_)) => self.eligibility.replaceable |= goes_on_without(round),
+            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => {}
             // This node waits for the membership that others know. A round without answers tells nothing about that.
             None if self.confirmed.is_some() => {
                 if self.eligibility.may_vote && !round.answers.is_empty() && !knows_later_voters(round) {
@@ -192,7 +194,7 @@ impl Core {
 
     fn conclude(&mut self, now: Instant, round: &Round) {
         match check(round, self.held, self.others.as_ref(), now.duration_since(self.started)) {
-            Verdict::RolledBack(why) => self.object(Objection::RolledBack(why)),
+            Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             Verdict::Wait(why) => {
                 if self.eligibility.waits_for != why {
                     log::info!("no vote yet: {why}");
@@ -219,7 +221,7 @@ impl Core {
         // The stamps say nothing about whose life is whose, because each node had outranked the other.
         self.held = Mark { stamp: u64::MAX, ..held };
         self.confirmed = None;
-        self.eligibility.objection = None;
+        self.eligibility.disqualification = None;
         "a duplicate of this node was there until now".clone_into(&mut self.eligibility.waits_for);
         log::info!("no duplicate of this node is heard any more; this node votes once others have confirmed its disk");
     }
@@ -232,7 +234,7 @@ impl Core {
         if self.confirmed.map_or(had_duplicate, |own| own != 0 && heard > own) {
             self.handle(now, Input::Duplicate(format!("its stamp is {heard}")));
         } else {
-            self.object(Objection::RolledBack(format!(
+            self.disqualify(Disqualification::RolledBack(format!(
                 "the cluster has seen a later life of this node ({heard}) than its disk knows ({held})"
             )));
         }
@@ -243,7 +245,7 @@ impl Core {
     fn replaced(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
         let what = format!("cluster {by} took the place of this node's cluster {own} in a recovery from one disk");
         if self.confirmed.is_none() || now.duration_since(self.started) < ago {
-            self.object(Objection::Replaced(what));
+            self.disqualify(Disqualification::Replaced(what));
         } else if !self.contested {
             self.contested = true;
             log::error!(
@@ -254,17 +256,17 @@ impl Core {
 
     /// Lets this node vote, and campaign as well, unless something forbids it.
     fn allow(&mut self, campaign: bool) {
-        let allowed = self.eligibility.objection.is_none();
+        let allowed = self.eligibility.disqualification.is_none();
         self.eligibility.may_vote |= allowed;
         self.eligibility.may_campaign |= allowed && campaign;
     }
 
-    /// Forbids this node to vote. Of two objections, the graver one stays.
-    fn object(&mut self, new: Objection) {
-        use Objection::{Duplicate, Replaced, RolledBack};
+    /// Forbids this node to vote. Of two reasons, the graver one stays.
+    fn disqualify(&mut self, new: Disqualification) {
+        use Disqualification::{Duplicate, Replaced, RolledBack};
         self.eligibility.may_vote = false;
         self.eligibility.may_campaign = false;
-        let is_news = match (&self.eligibility.objection, &new) {
+        let is_news = match (&self.eligibility.disqualification, &new) {
             (None, Duplicate(_) | RolledBack(_) | Replaced(_))
             | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))
             | (Some(Duplicate(_) | RolledBack(_)), Replaced(_)) => true,
@@ -277,7 +279,7 @@ impl Core {
         if matches!(new, RolledBack(_)) {
             log::error!("if you restored the whole cluster from copies on purpose, {CONTINUE}");
         }
-        self.eligibility.objection = Some(new);
+        self.eligibility.disqualification = Some(new);
     }
 }
 
@@ -300,7 +302,7 @@ mod tests {
             voters: BTreeSet::from([ME, OTHER]),
             membership_index: Some(1),
             answers: BTreeMap::from([(OTHER, record)]),
-            strangers: BTreeSet::new(),
+            foreign_nodes: BTreeSet::new(),
         }
     }
 
@@ -325,7 +327,7 @@ mod tests {
             core.handle(now + QUIET * 2, input);
             assert_eq!(rights(&core), (false, false));
         }
-        assert!(matches!(core.eligibility().objection, Some(Objection::RolledBack(_))));
+        assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
         assert!(!core.eligibility().replaceable, "no other node leads");
         let mut led = round(HELD);
         led.answers.get_mut(&OTHER).unwrap().leads = true;
@@ -373,7 +375,7 @@ mod tests {
         core.handle(now + QUIET - SECOND, Input::NoDuplicate { held: HELD });
         assert_eq!(rights(&core), (false, false));
         core.handle(now + QUIET, Input::NoDuplicate { held: HELD });
-        assert_eq!((rights(&core), &core.eligibility().objection), ((false, false), &None));
+        assert_eq!((rights(&core), &core.eligibility().disqualification), ((false, false), &None));
         core.handle(now + QUIET, Input::LaterLife { heard: 13, held: 12 });
         assert!(core.eligibility().has_duplicate(), "it is back before the disk was confirmed");
         core.handle(now + QUIET * 2, Input::NoDuplicate { held: HELD });
@@ -386,12 +388,12 @@ mod tests {
         let now = Instant::now();
         let mut core = Core::new(now, HELD);
         core.handle(now, Input::LaterLife { heard: 12, held: 10 });
-        assert!(matches!(core.eligibility().objection, Some(Objection::RolledBack(_))));
+        assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
         // Gossip did not know this life yet when the disk was confirmed.
         let mut core = Core::new(now, HELD);
         core.handle(now, Input::Answers(&Round { stamp: 0, ..round(HELD) }));
         core.handle(now, Input::LaterLife { heard: 12, held: 10 });
-        assert!(matches!(core.eligibility().objection, Some(Objection::RolledBack(_))));
+        assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
     }
 
     #[test]
@@ -405,7 +407,7 @@ mod tests {
         assert_eq!(rights(&core), (false, false));
         let mut starting = Core::new(now, HELD);
         starting.handle(now + SECOND * 60, replaced(SECOND * 30));
-        assert!(matches!(starting.eligibility().objection, Some(Objection::Replaced(_))));
+        assert!(matches!(starting.eligibility().disqualification, Some(Disqualification::Replaced(_))));
     }
 
     #[test]

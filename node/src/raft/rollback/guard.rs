@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::core::{Core, Eligibility, Input};
+use super::disqualification::Disqualification;
 use super::memory::{Mark, Memory};
-use super::objection::Objection;
 use super::verdict::{Others, Round, is_removed};
 use crate::members::roster::Roster;
 use crate::peers::{ConnectError, Peers};
@@ -25,20 +25,20 @@ use crate::raft::wire::{Answer, CALL_STREAM, Call, Calls, DiskReport, PeerRecord
 use crate::storage::Storage;
 
 /// How often a node asks until it may vote.
-const ASK: Duration = Duration::from_millis(100);
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a peer may take to answer. A live one takes a round trip.
-const ANSWER: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a voter reports how far it has come. If all nodes restart at once, a rollback of less than that may go
 /// unnoticed.
-const REPORT: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the memory is written while voters only add entries: each time costs a sync beside those of the log.
-const WRITE: Duration = Duration::from_secs(5);
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// Members that are asked in one round: all voters, and others up to this number.
-const ASKED: usize = 32;
+const MAX_ASKED: usize = 32;
 /// Replicas that a voter reports to.
-const REPORTED: usize = 16;
+const MAX_REPORTED: usize = 16;
 /// Nodes of other clusters that are asked in one round. Each of them knows the answer.
-const STRANGERS: usize = 3;
+const MAX_FOREIGN_NODES: usize = 3;
 
 /// The dependencies of the guard.
 pub(in crate::raft) struct Context {
@@ -134,21 +134,21 @@ impl Guard {
         let mut roster = view.roster.clone();
         let mut cluster_id = view.cluster_id.clone();
         let mut asked = BTreeSet::new();
-        let mut strangers = Strangers::default();
+        let mut foreign_nodes = ForeignNodes::default();
         let mut written = Instant::now();
         let mut disk = self.context.storage.disk();
         loop {
             let was_full = disk.borrow_and_update().is_full();
             self.check_duplicate();
             if view.cluster_id().is_some() {
-                self.ask_strangers(&mut strangers).await;
+                self.ask_foreign_nodes(&mut foreign_nodes).await;
                 if self.eligibility.borrow().may_campaign {
                     self.watch_over_others(&mut asked).await;
                 } else {
                     self.ask_to_vote(&mut asked).await;
                 }
             }
-            if written.elapsed() >= WRITE {
+            if written.elapsed() >= WRITE_INTERVAL {
                 written = Instant::now();
                 self.memory.write().await;
             }
@@ -158,7 +158,7 @@ impl Guard {
                 now.may_campaign || now.has_duplicate()
             };
             tokio::select! {
-                () = tokio::time::sleep(REPORT), if settled => {}
+                () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}
                 () = news_or_time(&mut roster, &mut cluster_id), if !settled => {}
                 _ = eligibility.changed() => {}
                 // The others count the voters with a full disk.
@@ -184,14 +184,14 @@ impl Guard {
     async fn ask_to_vote(&self, asked: &mut BTreeSet<Uuid>) {
         let round = self.ask_members().await;
         asked.extend(round.answers.keys());
-        match self.handle(Input::Answers(&round)).objection {
-            Some(Objection::RolledBack(_)) => self.give_up_the_lead().await,
-            Some(Objection::Duplicate(_)) => {
+        match self.handle(Input::Answers(&round)).disqualification {
+            Some(Disqualification::RolledBack(_)) => self.give_up_the_lead().await,
+            Some(Disqualification::Duplicate(_)) => {
                 self.give_up_the_lead().await;
                 // Both report how far they have come, so that the one that stays learns what it lacks.
                 self.report(asked).await;
             }
-            Some(Objection::Replaced(_)) | None => {}
+            Some(Disqualification::Replaced(_)) | None => {}
         }
     }
 
@@ -207,7 +207,7 @@ impl Guard {
         let late = self.replicas().into_iter().filter(|id| !asked.contains(id)).collect();
         let answers = self.ask(late).await;
         asked.extend(answers.keys());
-        if self.handle(Input::LateAnswers(&answers)).objection.is_none() {
+        if self.handle(Input::LateAnswers(&answers)).disqualification.is_none() {
             self.report(asked).await;
         }
         if view.leader().is_none() {
@@ -228,7 +228,7 @@ impl Guard {
         let Some(mark) = self.on_disk().await else { return };
         let report = &DiskReport { mark, full: storage.disk().borrow().is_full() };
         join_all(self.replicas().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
-            if let Ok(Answer::Report { full }) = calls.call(id, Call::Report(report.clone()), ANSWER).await {
+            if let Ok(Answer::Report { full }) = calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT).await {
                 view.full_disks.note(id, full);
             }
         }))
@@ -255,8 +255,8 @@ impl Guard {
         let matched = view.matched().get(&id).copied().flatten().unwrap_or(0);
         PeerRecord {
             mark: self.memory.get(id),
-            acknowledged: matched.min(view.figures().committed_index),
-            votes: voters.contains(&view.me()) && eligibility.objection.is_none(),
+            acknowledged: matched.min(view.raft_metrics().committed_index),
+            votes: voters.contains(&view.me()) && eligibility.disqualification.is_none(),
             confirmed: eligibility.may_vote,
             leads: view.leads(),
             membership_index: view.membership_index(),
@@ -288,12 +288,12 @@ impl Guard {
                 entry.state.is_live() && entry.card.cluster_id.is_some() && entry.card.cluster_id == view.cluster_id()
             })
         };
-        let others = roster.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(ASKED);
+        let others = roster.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_ASKED);
         let answers = self.ask(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
         let roster = view.roster();
-        let strangers = roster.members.values().filter_map(|entry| {
-            let strange = entry.state == MemberState::Alive && entry.card.cluster_id != view.cluster_id();
-            strange.then(|| entry.peer.to_string())
+        let foreign_nodes = roster.members.values().filter_map(|entry| {
+            let foreign = entry.state == MemberState::Alive && entry.card.cluster_id != view.cluster_id();
+            foreign.then(|| entry.peer.to_string())
         });
         Round {
             me,
@@ -301,13 +301,13 @@ impl Guard {
             voters: view.voters(),
             membership_index: view.membership_index(),
             answers,
-            strangers: strangers.collect(),
+            foreign_nodes: foreign_nodes.collect(),
         }
     }
 
     async fn ask(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
         let ask = |id: Uuid| async move {
-            match self.context.calls.call(id, Call::Recall, ANSWER).await {
+            match self.context.calls.call(id, Call::Recall, CALL_TIMEOUT).await {
                 Ok(Answer::Recall(record)) => Some((id, record)),
                 Ok(_) | Err(_) => None,
             }
@@ -318,21 +318,21 @@ impl Guard {
     /// Asks nodes of other clusters whether their cluster replaced this one. After a [recovery](crate::startup::recovery) from
     /// one disk, the nodes that were given up may return, and must not go on beside the new cluster. One answer is
     /// enough: it costs a vote until the next restart, and no data.
-    async fn ask_strangers(&self, strangers: &mut Strangers) {
+    async fn ask_foreign_nodes(&self, foreign_nodes: &mut ForeignNodes) {
         let Context { view, peers, .. } = &self.context;
         let Some(own) = view.cluster_id() else { return };
         let ids = {
             let roster = view.roster();
-            let strange = roster
+            let foreign = roster
                 .members
                 .iter()
                 .filter(|(_, entry)| entry.state == MemberState::Alive && entry.card.is_of_another(Some(own)));
-            strange.map(|(id, _)| *id).take(STRANGERS).collect()
+            foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
         };
-        if !strangers.are_due(&ids) {
+        if !foreign_nodes.are_due(&ids) {
             return;
         }
-        let ask = |id: Uuid| timeout(ANSWER, peers.connect(id, CALL_STREAM));
+        let ask = |id: Uuid| timeout(CALL_TIMEOUT, peers.connect(id, CALL_STREAM));
         for answer in join_all(ids.into_iter().map(ask)).await {
             if let Ok(Err(ConnectError::Replaced { by, ago })) = answer {
                 self.handle(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
@@ -359,7 +359,7 @@ impl Guard {
         let view = &self.context.view;
         let roster = view.roster();
         let replicas = view.voters().into_iter().chain(view.learners());
-        replicas.filter(|id| *id != view.me() && roster.members.contains_key(id)).take(REPORTED).collect()
+        replicas.filter(|id| *id != view.me() && roster.members.contains_key(id)).take(MAX_REPORTED).collect()
     }
 
     /// The stamp of this node's present life; 0 before gossip knows it.
@@ -380,18 +380,18 @@ impl Guard {
         log.barrier(Box::new(move |result| {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
-        matches!(timeout(ANSWER, synced).await, Ok(Ok(true))).then_some(mark)
+        matches!(timeout(CALL_TIMEOUT, synced).await, Ok(Ok(true))).then_some(mark)
     }
 }
 
 /// Nodes of other clusters, and when they were asked.
 #[derive(Default)]
-struct Strangers(Option<(Instant, BTreeSet<Uuid>)>);
+struct ForeignNodes(Option<(Instant, BTreeSet<Uuid>)>);
 
-impl Strangers {
+impl ForeignNodes {
     /// Whether these are to be asked now: each second, and at once when others appear.
     fn are_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
-        let lately = |(at, asked): &(Instant, BTreeSet<Uuid>)| at.elapsed() < REPORT && asked == ids;
+        let lately = |(at, asked): &(Instant, BTreeSet<Uuid>)| at.elapsed() < REPORT_INTERVAL && asked == ids;
         if ids.is_empty() || self.0.as_ref().is_some_and(lately) {
             return false;
         }
@@ -403,7 +403,7 @@ impl Strangers {
 /// Returns when the members or the cluster change, or when it is time to ask again.
 async fn news_or_time(roster: &mut watch::Receiver<Arc<Roster>>, cluster_id: &mut watch::Receiver<Option<Uuid>>) {
     tokio::select! {
-        () = tokio::time::sleep(ASK) => {}
+        () = tokio::time::sleep(ASK_INTERVAL) => {}
         Ok(()) = roster.changed() => {}
         Ok(()) = cluster_id.changed() => {}
     }
@@ -422,9 +422,9 @@ mod tests {
         news_or_time(&mut seen, &mut cluster).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
         news_or_time(&mut seen, &mut cluster).await;
-        assert!(begin.elapsed() >= ASK, "the same news again");
+        assert!(begin.elapsed() >= ASK_INTERVAL, "the same news again");
         drop((roster, joined));
         news_or_time(&mut seen, &mut cluster).await;
-        assert!(begin.elapsed() >= ASK * 2, "there will be no more news");
+        assert!(begin.elapsed() >= ASK_INTERVAL * 2, "there will be no more news");
     }
 }

@@ -16,11 +16,12 @@
 //! [`core`] decides, [`verdict`] holds its rules, [`memory`] the file, and [`guard`] connects them to the network.
 
 mod core;
+mod disqualification;
 mod guard;
 mod memory;
-mod objection;
 mod verdict;
 
+pub use disqualification::Disqualification;
 pub use guard::Guard;
 pub(super) use guard::{Context, held};
 #[cfg(test)]
@@ -28,7 +29,6 @@ pub(super) use memory::a_file;
 #[cfg(test)]
 pub(super) use memory::take_any;
 pub(super) use memory::{Mark, Memory};
-pub use objection::Objection;
 pub use verdict::{Others, Registries};
 
 pub use self::core::Eligibility;

@@ -58,7 +58,7 @@ pub(super) struct Round {
     /// The members that answered.
     pub(super) answers: BTreeMap<Uuid, PeerRecord>,
     /// Peer ports of live nodes that belong to other clusters.
-    pub(super) strangers: BTreeSet<String>,
+    pub(super) foreign_nodes: BTreeSet<String>,
 }
 
 impl Round {
@@ -127,7 +127,7 @@ fn check_lone(round: &Round, others: Option<&Others>, waited: Duration) -> Verdi
     if !round.answers.is_empty() {
         return Verdict::Vote(None);
     }
-    let remembers_members = others.remembered.iter().any(|address| !round.strangers.contains(address));
+    let remembers_members = others.remembered.iter().any(|address| !round.foreign_nodes.contains(address));
     match others.registries {
         Registries::Listed => {
             return wait("a registry lists another live member; it waits until that is reached or not listed any more");
@@ -202,7 +202,7 @@ mod tests {
             voters: voters.iter().copied().collect(),
             membership_index: Some(1),
             answers: answers.iter().cloned().collect(),
-            strangers: BTreeSet::new(),
+            foreign_nodes: BTreeSet::new(),
         }
     }
 
@@ -311,14 +311,14 @@ mod tests {
 
     #[test]
     fn one_member_alone_cannot_declare_a_node_removed() {
-        let [a, b, stranger] = [2, 3, 9].map(Uuid::from_u128);
+        let [a, b, non_member] = [2, 3, 9].map(Uuid::from_u128);
         let voters = [ME, a, b];
         let says = |removed| PeerRecord { removed, membership_index: Some(1), voters: vec![ME, a, b], ..says(HELD) };
         let removed = |answers: &[(Uuid, PeerRecord)]| is_removed(&round(&voters, answers));
         assert!(!removed(&[]), "no answer");
         assert!(!removed(&[(a, says(true))]), "one of two others");
         assert!(!removed(&[(a, says(true)), (b, says(false))]));
-        assert!(!removed(&[(stranger, says(true)), (a, says(true))]), "the answer of a non-member does not count");
+        assert!(!removed(&[(non_member, says(true)), (a, says(true))]), "the answer of a non-member does not count");
         assert!(removed(&[(a, says(true)), (b, says(true))]));
         // Since this node's log ends, only one of them votes.
         let later = PeerRecord { membership_index: Some(7), voters: vec![a], ..says(true) };

@@ -43,7 +43,7 @@ impl Arrivals {
         let (reached, waits) = oneshot::channel();
         let place = (revision, self.list.next.fetch_add(1, Ordering::Relaxed));
         self.list.waiting.lock().insert(place, reached);
-        let _place = Place { of: &self.list, place };
+        let _place = WaitGuard { of: &self.list, place };
         self.list.added.notify_one();
         if waits.await.is_err() {
             std::future::pending::<()>().await;
@@ -58,12 +58,12 @@ impl Drop for Arrivals {
 }
 
 /// Removes a read from the list when it is dropped.
-struct Place<'a> {
+struct WaitGuard<'a> {
     of: &'a List,
     place: (u64, u64),
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.of.waiting.lock().remove(&self.place);
     }

@@ -35,12 +35,12 @@ impl Keyspace {
             return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
         }
         let _hold = self.hold_history(txn.oldest_read());
-        let ran = self.apply_txn(txn.clone(), origin, deadline).await?;
-        if !txn.steps(&ran.path).iter().any(|step| matches!(step, Step::Read(_))) {
-            let results = ran.existed.into_iter().map(StepResult::Existed).collect();
-            return Ok(TxnResult { revision: ran.revision, path: ran.path, results });
+        let outcome = self.apply_txn(txn.clone(), origin, deadline).await?;
+        if !txn.steps(&outcome.path).iter().any(|step| matches!(step, Step::Read(_))) {
+            let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
+            return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
-        self.read_results(ran.revision, deadline, move |reader| reader.results(&txn, ran)).await
+        self.read_results(outcome.revision, deadline, move |reader| reader.results(&txn, outcome)).await
     }
 
     /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.

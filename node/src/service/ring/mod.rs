@@ -45,7 +45,7 @@ pub(crate) use service::{Ring, RunningRing};
 pub use simulated::BrokenRule;
 #[cfg(simulated)]
 pub use simulated::SimulatedRing;
-pub(crate) use wire::{Change, Found, RING_STREAM, RingError, RingRequest};
+pub(crate) use wire::{Found, RING_STREAM, RingChange, RingError, RingRequest};
 
 /// The owners of a key, unless the cluster has fewer nodes.
 pub(crate) const COPIES: usize = 3;

@@ -12,7 +12,7 @@ use muster_ring_core::{HashRange, Layout, Record, VersionVector};
 use tokio::sync::watch;
 
 use super::service::Ring;
-use super::wire::{Change, RingError, RingRequest};
+use super::wire::{RingChange, RingError, RingRequest};
 use crate::storage::ring::{Versions, range_digest};
 
 thread_local! {
@@ -67,7 +67,7 @@ impl SimulatedRing {
         consistency: Consistency,
         timeout: Duration,
     ) -> Result<Record, (String, bool)> {
-        let change = write.map(|(seen, value)| Change {
+        let change = write.map(|(seen, value)| RingChange {
             id: world::random(),
             sent_before: None,
             seen,

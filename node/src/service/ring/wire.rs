@@ -72,7 +72,7 @@ pub(crate) struct RingRequest {
     /// The key.
     pub(crate) key: Bytes,
     /// `None`: a read.
-    pub(crate) change: Option<Change>,
+    pub(crate) change: Option<RingChange>,
     /// How many owners have to answer.
     pub(crate) consistency: Consistency,
     /// How long the client waits.
@@ -90,7 +90,7 @@ pub(crate) struct Try {
 
 /// A change of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Change {
+pub(crate) struct RingChange {
     /// Chosen at random, and the same when the change is sent again.
     pub(crate) id: u64,
     /// How long ago it was first sent; `None`: it is new.
@@ -201,7 +201,7 @@ impl Request for RingCall {
     fn size_hint(&self) -> usize {
         match self {
             Self::Store { record, .. } => record.size(),
-            Self::Forward(RingRequest { change: Some(Change { value: Some(value), .. }), .. }, _) => value.len(),
+            Self::Forward(RingRequest { change: Some(RingChange { value: Some(value), .. }), .. }, _) => value.len(),
             _ => 0,
         }
     }

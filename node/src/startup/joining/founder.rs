@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_other_expectations_do_not_count() {
+    fn foreign_nodes_and_other_expectations_do_not_count() {
         let vote = FounderVote { expects: 3, supports: None };
         let mut electorate = Electorate {
             me: id(1),

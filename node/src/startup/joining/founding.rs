@@ -278,10 +278,10 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::members::roster::{Card, Entry};
+    use crate::members::roster::{Card, RosterEntry};
 
     fn roster(of: Uuid, state: MemberState) -> Arc<Roster> {
-        let entry = Entry {
+        let entry = RosterEntry {
             card: Card { cluster_id: Some(of), ..Card::default() },
             peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
             state,

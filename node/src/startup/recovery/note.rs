@@ -41,11 +41,11 @@ impl Note {
     /// Reads the note of a data dir.
     pub(super) fn read(dir: &Path) -> io::Result<Self> {
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatVersion {
             version: u32,
         }
         let (object, _) = json_file::parse(&fs::read(dir.join(FILE))?)?;
-        let Head { version } = Head::deserialize(&object)?;
+        let FormatVersion { version } = FormatVersion::deserialize(&object)?;
         if version > VERSION {
             let why =
                 format!("it is of format {version} and this release reads up to {VERSION}; use the newer release");

@@ -8,7 +8,7 @@ use crate::raft::offline::SKIPPED_REVISIONS;
 use crate::raft::types::{Batch, LogId, Membership, Node, NodeId, Payload, StoredMembership, Vote};
 use crate::storage::Position;
 use crate::storage::log::{Callback, Record};
-use crate::storage::state::{Change, Entry};
+use crate::storage::state::{StateChange, StateEntry};
 
 const OLD: Uuid = Uuid::from_u128(100);
 const OTHERS: [Uuid; 2] = [Uuid::from_u128(2), Uuid::from_u128(3)];
@@ -48,13 +48,13 @@ fn filled() -> (tempfile::TempDir, Uuid) {
         let change = match payload {
             Payload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(LogId::new_term_index(position.term, index)), membership);
-                Change::Membership(postcard::to_stdvec(&stored).unwrap().into())
+                StateChange::Membership(postcard::to_stdvec(&stored).unwrap().into())
             }
-            Payload::Normal(command) => Change::Writes { stamp_ms: 0, writes: command.writes },
-            Payload::Blank => Change::Nothing,
+            Payload::Normal(command) => StateChange::Writes { stamp_ms: 0, writes: command.writes },
+            Payload::Blank => StateChange::Nothing,
         };
         if index <= 8 {
-            storage.state().apply(&[Entry { position, change }]).unwrap();
+            storage.state().apply(&[StateEntry { position, change }]).unwrap();
         }
     }
     let vote = postcard::to_stdvec(&Vote::new_committed(3, NodeId(OTHERS[0]))).unwrap();

@@ -21,10 +21,10 @@ use crate::api::etcd::{permission, versioned};
 use crate::model::LeaseId;
 use crate::model::backup::Item;
 use crate::model::users::{Secrets, User, Users};
-use crate::service::backup::Head;
+use crate::service::backup::BackupHeader;
 
 /// Finds the revision. The last one may be a delete that a compaction has removed.
-pub(super) fn head(file: &mut Bolt<impl Read + Seek>) -> io::Result<Head> {
+pub(super) fn head(file: &mut Bolt<impl Read + Seek>) -> io::Result<BackupHeader> {
     let mut revision = 1;
     let mut note = |bytes: &[u8]| {
         revision = bytes.first_chunk().map_or(0, |first| u64::from_be_bytes(*first)).max(revision);
@@ -32,7 +32,7 @@ pub(super) fn head(file: &mut Bolt<impl Read + Seek>) -> io::Result<Head> {
     };
     file.each("key", |key, _| note(&key))?;
     file.each("meta", |key, value| if key == "finishedCompactRev" { note(&value) } else { Ok(()) })?;
-    Ok(Head { cluster: None, revision, made: 0 })
+    Ok(BackupHeader { cluster: None, revision, made: 0 })
 }
 
 /// Visits the users, the leases, and each change of a key in the order of the history.

@@ -9,7 +9,7 @@ use super::bolt::{Bolt, fnv};
 use super::etcd;
 use crate::api::etcd::versioned;
 use crate::model::backup::Item;
-use crate::service::backup::{Head, MAGIC, VERSION, append, read, read_head};
+use crate::service::backup::{BackupHeader, MAGIC, VERSION, append, read, read_head};
 
 pub(crate) fn backup(mut bytes: &[u8]) {
     if let Ok(Some(_)) = read_head(&mut bytes) {
@@ -21,7 +21,7 @@ pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
     let key = Item::Key("a".into(), Some(versioned(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })));
     let file = |item: &Item| {
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
-        append(&Head { cluster: None, revision: 7, made: 1 }, &mut bytes).unwrap();
+        append(&BackupHeader { cluster: None, revision: 7, made: 1 }, &mut bytes).unwrap();
         [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes).unwrap());
         bytes
     };

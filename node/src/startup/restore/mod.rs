@@ -25,7 +25,7 @@ use crate::members::identity::Identity;
 use crate::model::backup::Item;
 use crate::model::settings;
 use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
-use crate::service::backup::Head;
+use crate::service::backup::BackupHeader;
 use crate::storage::state::StateError;
 use crate::storage::{self, Position, Storage, StorageOptions};
 
@@ -84,7 +84,7 @@ pub fn run(file: &Path, flags: &Flags) -> Result<String, RestoreError> {
 
 /// The revision of the restored store. It grows with the time of day, faster than writes raise it. So it is above all that
 /// clients may have seen, also after earlier restores.
-fn first_revision(head: &Head, now: u64) -> u64 {
+fn first_revision(head: &BackupHeader, now: u64) -> u64 {
     let skipped = match head.made {
         // With a minute to spare, for clocks that differ.
         made @ 1.. if made <= now => (now - made + 60) * REVISIONS_PER_SECOND,
@@ -93,7 +93,7 @@ fn first_revision(head: &Head, now: u64) -> u64 {
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open(path: &Path) -> io::Result<(Head, Source)> {
+fn open(path: &Path) -> io::Result<(BackupHeader, Source)> {
     if is_etcd_data_dir(path) {
         return Err(io::Error::other(format!("it is a data dir of etcd. {ETCD_ADVICE}")));
     }
@@ -136,7 +136,7 @@ fn prepare(dir: &Path) -> io::Result<()> {
     contents()?.iter().try_for_each(|path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
-fn load(head: &Head, source: Source, revision: u64, flags: &Flags) -> Result<(), Box<dyn std::error::Error>> {
+fn load(head: &BackupHeader, source: Source, revision: u64, flags: &Flags) -> Result<(), Box<dyn std::error::Error>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
     let storage = Storage::open(dir, &StorageOptions::default())?;

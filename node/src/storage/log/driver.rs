@@ -10,7 +10,7 @@ use parking_lot::MutexGuard;
 
 use super::spares::Spares;
 use super::writer::Writer;
-use super::{Shared, State};
+use super::{LogShared, State};
 
 /// How long a new commit mark waits for the next group, to be written with it.
 const MARK_DELAY: Duration = Duration::from_millis(100);
@@ -19,7 +19,7 @@ const MARK_DELAY: Duration = Duration::from_millis(100);
 pub(super) type Bell = parking_lot::Condvar;
 
 /// Starts the writer, and the thread that creates segments ahead.
-pub(super) fn start(shared: &Arc<Shared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
+pub(super) fn start(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
     let shared = shared.clone();
     let spares = move || shared.spares.run();
     Ok(vec![spawn("log-writer", move || run(writer))?, spawn("log-spares", spares)?])
@@ -36,7 +36,7 @@ fn run(mut writer: Writer) {
 }
 
 /// Waits for a job. A new commit mark alone is written after a delay.
-fn wait(shared: &Shared) -> MutexGuard<'_, State> {
+fn wait(shared: &LogShared) -> MutexGuard<'_, State> {
     let idle = |state: &mut State| state.queue.is_empty() && !state.closed;
     let mut state = shared.state.lock();
     if shared.work.wait_while_for(&mut state, idle, MARK_DELAY).timed_out() {

@@ -2,7 +2,7 @@
 
 use super::super::Position;
 use super::control::{CONTENT, HEADER, Marks, Slot, encode, parse};
-use super::record::{self, Brand, Head, Kind};
+use super::record::{self, Brand, Kind, RecordHeader};
 use super::segment::{Found, Header, checksum};
 use super::{u32_at, u64_at};
 use crate::fuzz::same_again;
@@ -42,7 +42,7 @@ pub(crate) fn record_samples() -> Vec<Vec<u8>> {
         for salt in [0, 0xab_cdef] {
             let brand = Brand { generation: 3, salt };
             let mut sample = Vec::new();
-            record::encode(&Head { kind, brand, index, term: 2, previous: 9, synced: 8 }, payload, &mut sample);
+            record::encode(&RecordHeader { kind, brand, index, term: 2, previous: 9, synced: 8 }, payload, &mut sample);
             samples.push(sample);
         }
     }

@@ -120,12 +120,12 @@ pub enum LogError {
 /// The log. Every method may be called from any thread. Only [`Self::read`] touches the disk.
 #[derive(Debug)]
 pub struct Log {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct LogShared {
     state: Mutex<State>,
     work: Bell,
     spares: Spares,
@@ -194,7 +194,7 @@ impl Log {
             failure: None,
             closed: false,
         };
-        let shared = Arc::new(Shared { state: Mutex::new(state), work: Bell::default(), spares });
+        let shared = Arc::new(LogShared { state: Mutex::new(state), work: Bell::default(), spares });
         let writer = Writer::new(shared.clone(), control, marks, recovered.checksum);
         let threads =
             driver::start(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;

@@ -44,7 +44,7 @@ pub(super) const SALT_BITS: u32 = 56;
 
 /// A record without its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct RecordHeader {
     pub(super) kind: Kind,
     pub(super) brand: Brand,
     pub(super) index: u64,
@@ -58,7 +58,7 @@ pub(super) struct Head {
 /// A record with a valid checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Parsed<'a> {
-    pub(super) head: Head,
+    pub(super) head: RecordHeader,
     pub(super) checksum: u32,
     pub(super) payload: &'a [u8],
 }
@@ -76,7 +76,7 @@ pub(super) fn size(payload: usize) -> usize {
 }
 
 /// Appends a record to `out` and returns its checksum. The payload is shorter than 4 GiB.
-pub(super) fn encode(head: &Head, payload: &[u8], out: &mut Vec<u8>) -> u32 {
+pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> u32 {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -99,7 +99,7 @@ pub(super) fn encode(head: &Head, payload: &[u8], out: &mut Vec<u8>) -> u32 {
 
 /// The header at the start of `bytes` and the length of the payload, if a record of this brand fits there. Cheap, since
 /// it does not compute the checksum.
-pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(Head, usize)> {
+pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(RecordHeader, usize)> {
     let header = bytes.get(..HEADER)?;
     let last_word = u64_at(header, 40);
     if u64_at(header, 8) != brand.generation || last_word >> 8 != brand.salt {
@@ -112,7 +112,7 @@ pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(Head, usize)> {
     };
     let length = u32_at(header, 4) as usize;
     bytes.get(HEADER..HEADER.checked_add(length)?)?;
-    let head = Head {
+    let head = RecordHeader {
         kind,
         brand,
         index: u64_at(header, 16),
@@ -158,13 +158,14 @@ mod tests {
     use super::*;
 
     const BRAND: Brand = Brand { generation: 7, salt: (1 << SALT_BITS) - 3 };
-    const HEAD: Head = Head { kind: Kind::Entry, brand: BRAND, index: 3, term: 2, previous: 99, synced: 4096 };
+    const HEAD: RecordHeader =
+        RecordHeader { kind: Kind::Entry, brand: BRAND, index: 3, term: 2, previous: 99, synced: 4096 };
 
     #[test]
     fn a_record_is_read_as_written() {
         for (length, salt) in [0, 1, 7, 8, 9, 300].into_iter().flat_map(|length| [(length, 0), (length, BRAND.salt)]) {
             let payload = vec![0xa5; length];
-            let head = Head { brand: Brand { salt, ..BRAND }, ..HEAD };
+            let head = RecordHeader { brand: Brand { salt, ..BRAND }, ..HEAD };
             let mut bytes = Vec::new();
             let checksum = encode(&head, &payload, &mut bytes);
             assert_eq!(bytes.len(), size(length));
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn the_format_of_version_1_has_not_changed() {
         let mut bytes = Vec::new();
-        encode(&Head { brand: Brand { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
+        encode(&RecordHeader { brand: Brand { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
         let mut by_hand = [&2_u32.to_le_bytes()[..], &[7, 0, 0, 0, 0, 0, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0]].concat();
         by_hand.extend([2, 0, 0, 0, 0, 0, 0, 0, 99, 0, 0, 0, 0, 16, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
         let sum = crc32fast::hash(&by_hand);

@@ -266,7 +266,7 @@ fn write_again(file: &LogFile, bytes: &[u8], records: Range<usize>) -> io::Resul
 
 #[cfg(test)]
 mod tests {
-    use super::super::record::Head;
+    use super::super::record::RecordHeader;
     use super::*;
 
     #[test]
@@ -289,10 +289,10 @@ mod tests {
 
     /// Bytes after an end: lures that look like long records, then a good record of a later group.
     fn baited(lures: usize, brand: Brand) -> Vec<u8> {
-        let head = Head { kind: Kind::Entry, brand, index: 1, term: 1, previous: 0, synced: START as u32 + 8 };
+        let head = RecordHeader { kind: Kind::Entry, brand, index: 1, term: 1, previous: 0, synced: START as u32 + 8 };
         let mut bytes = vec![0; START as usize + 8];
         for _ in 0..lures {
-            record::encode(&Head { brand: Brand { salt: 0, ..brand }, ..head }, &[], &mut bytes);
+            record::encode(&RecordHeader { brand: Brand { salt: 0, ..brand }, ..head }, &[], &mut bytes);
         }
         record::encode(&head, b"good", &mut bytes);
         let end = bytes.len();
@@ -320,7 +320,7 @@ mod tests {
         let brand = Brand { generation: 5, salt: 0 };
         let with = |index, last| {
             let mut bytes = vec![0; START as usize + 2 * record::HEADER];
-            let head = Head { kind: Kind::Entry, brand, index, term: 1, previous: 0, synced: START as u32 + 8 };
+            let head = RecordHeader { kind: Kind::Entry, brand, index, term: 1, previous: 0, synced: START as u32 + 8 };
             record::encode(&head, b"good", &mut bytes);
             behind(&bytes, START as usize, brand, last)
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_cluster::world;
 use muster_cluster::world::disk::{self, Journal};
 
-use super::Shared;
+use super::LogShared;
 use super::spares::Spares;
 use super::writer::{Job, Writer};
 
@@ -53,7 +53,7 @@ impl Bell {
 }
 
 /// Starts the writer. There is no thread to join.
-pub(super) fn start(shared: &Arc<Shared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
+pub(super) fn start(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
     if tokio::runtime::Handle::try_current().is_ok() {
         tokio::spawn(run(writer));
     } else {
@@ -78,7 +78,7 @@ async fn run(mut writer: Writer) {
 }
 
 /// Waits once for each sync that the waiting jobs need, if the disk is slow.
-async fn wait_for_slow_disk(shared: &Shared) {
+async fn wait_for_slow_disk(shared: &LogShared) {
     let delay = disk::sync_delay();
     let mut syncs = 0;
     while !delay.is_zero() && syncs < count_syncs(&shared.state.lock().queue) {

@@ -14,9 +14,9 @@ use super::super::Position;
 use super::control::{Control, Marks};
 use super::file::{LogFile, is_no_space};
 use super::index::Extent;
-use super::record::{self, Brand, Head, Kind, SALT_BITS};
+use super::record::{self, Brand, Kind, RecordHeader, SALT_BITS};
 use super::segment::{Header, START};
-use super::{Callback, LogError, Record, Shared, State};
+use super::{Callback, LogError, LogShared, Record, State};
 
 /// A group of this size is written even if more jobs wait. That bounds the buffer, and longer groups gain nothing.
 const GROUP: usize = 4 << 20;
@@ -74,7 +74,7 @@ struct Current {
 
 /// State that only the writer uses.
 pub(super) struct Writer {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<LogShared>,
     control: Control,
     marks: Marks,
     current: Option<Current>,
@@ -105,7 +105,7 @@ impl From<io::Error> for Stop {
 }
 
 /// Pauses after an overwrite that found no space. An error if the log is closing.
-fn wait_for_space(shared: &Shared) -> io::Result<()> {
+fn wait_for_space(shared: &LogShared) -> io::Result<()> {
     shared.spares.disk.update(|measured| measured.write_failed = true);
     if shared.spares.is_closing() {
         return Err(io::Error::other(LogError::Closed));
@@ -115,7 +115,7 @@ fn wait_for_space(shared: &Shared) -> io::Result<()> {
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, control: Control, marks: Marks, chain: u32) -> Self {
+    pub(super) fn new(shared: Arc<LogShared>, control: Control, marks: Marks, chain: u32) -> Self {
         let current = shared.state.lock().index.current().map(|segment| Current {
             file: segment.file.clone(),
             brand: segment.brand,
@@ -213,7 +213,7 @@ impl Writer {
             self.roll(size)?;
         }
         let Some(current) = &mut self.current else { return Err(Stop::Closed) };
-        let head = Head {
+        let head = RecordHeader {
             kind,
             brand: current.brand,
             index: position.index,

@@ -11,7 +11,7 @@ use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{listed, tombstone};
-use super::{Failure, RingKey, Shared, closed, failed};
+use super::{Failure, RingKey, StoreShared, closed, failed};
 use crate::storage::log::Record as LogEntry;
 use crate::storage::state::{APPLIED, Applied, Engine, StateError, applied};
 use crate::storage::{Position, in_place};
@@ -67,7 +67,7 @@ impl Merged {
 }
 
 /// Writes a batch whenever it is woken, until the store is closed.
-pub(super) async fn run(shared: Arc<Shared>, mut woken: mpsc::Receiver<()>) {
+pub(super) async fn run(shared: Arc<StoreShared>, mut woken: mpsc::Receiver<()>) {
     let mut result = Ok(());
     while woken.recv().await.is_some() {
         let batch = std::mem::take(&mut shared.waiting.lock().batch);
@@ -85,7 +85,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut woken: mpsc::Receiver<()>) {
     }
 }
 
-impl Shared {
+impl StoreShared {
     async fn write(&self, records: &[Merged]) -> Result<(), StateError> {
         let (done, synced) = oneshot::channel();
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();

@@ -60,7 +60,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The records. Share it in an [`Arc`].
 pub struct RingStore {
-    shared: Arc<Shared>,
+    shared: Arc<StoreShared>,
     /// The number of the member. Unlike `member`, it never waits for the disk.
     pub number: NodeNumber,
     member: Mutex<RingMember>,
@@ -68,10 +68,10 @@ pub struct RingStore {
     wake: mpsc::Sender<()>,
     writing: JoinHandle<()>,
     scanner: Scanner,
-    reads: Arc<DiskReads<Shared>>,
+    reads: Arc<DiskReads<StoreShared>>,
 }
 
-struct Shared {
+struct StoreShared {
     dir: PathBuf,
     log: Log,
     generation: Generation,
@@ -169,7 +169,7 @@ impl RingStore {
         let log = Log::open(&dir.join("log"), &log_options)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
         let is_new = log.bounds().last.is_none();
-        let shared = Shared {
+        let shared = StoreShared {
             dir: dir.to_owned(),
             log,
             generation,
@@ -241,7 +241,7 @@ impl RingStore {
     /// Reads the tables on a thread.
     async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Shared) -> Result<T, StateError> + Send + 'static,
+        read: impl FnOnce(&StoreShared) -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StateError> {
         self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(failed)
     }
@@ -436,7 +436,7 @@ impl RingStore {
     }
 }
 
-impl OnDisk for Shared {
+impl OnDisk for StoreShared {
     type Found = ();
 
     fn read_key(&self, key: &[u8]) -> Result<(), ReadError> {
@@ -445,7 +445,7 @@ impl OnDisk for Shared {
     }
 }
 
-impl Shared {
+impl StoreShared {
     /// The row of a key. The cache has an empty row for an absent key, so that a loaded key needs no second search.
     fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
         let read = || self.generation.engine()?.get(key).map(|row| Some(row.unwrap_or_default()));

@@ -8,7 +8,7 @@ use muster_ring_core::{HashRange, Record};
 use parking_lot::MutexGuard;
 
 use super::rows::{LISTED, key_rows, listed};
-use super::{Hashes, RingKey, RingStore, Shared, Waiting};
+use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
 use crate::storage::state::{Snapshot, StateError};
 
 /// The keys of a range, each with the digest of its record.
@@ -120,7 +120,7 @@ impl RingStore {
             Some(after) => Bound::Excluded(after),
             None => Bound::Included(first.clone()),
         };
-        let scan = move |shared: &Shared| {
+        let scan = move |shared: &StoreShared| {
             let mut keys = Vec::new();
             let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
             for row in shared.generation.engine()?.snapshot().range(rows) {
@@ -178,7 +178,7 @@ impl RingStore {
     }
 }
 
-impl Shared {
+impl StoreShared {
     fn freeze(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
         let in_range = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
         let pending = in_range.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::model::{Keys, Operation, Put, Write};
-use crate::storage::state::{Change, Entry, State};
+use crate::storage::state::{State, StateChange, StateEntry};
 
 const CACHE: u64 = 1 << 20;
 
@@ -23,8 +23,8 @@ fn put(key: String, value: Vec<u8>) -> Write {
 fn fill(state: &State, index: u64, count: usize) {
     let writes: Vec<_> =
         (0..count).map(|at| put(format!("{at:06}"), format!("{index} {at}").repeat(20).into_bytes())).collect();
-    let change = Change::Writes { stamp_ms: 0, writes: writes.into() };
-    state.apply(&[Entry { position: Position { term: 1, index }, change }]).unwrap();
+    let change = StateChange::Writes { stamp_ms: 0, writes: writes.into() };
+    state.apply(&[StateEntry { position: Position { term: 1, index }, change }]).unwrap();
 }
 
 fn frames(state: &State) -> Vec<Bytes> {

@@ -76,7 +76,7 @@ struct Segment {
 }
 
 /// The bytes from an address on.
-enum Place {
+enum Location {
     Memory(Bytes),
     /// A segment, and the address of its end.
     File(Arc<Segment>, u64),
@@ -304,17 +304,17 @@ impl Contents {
         self.place(address).read(address, bytes)
     }
 
-    fn place(&self, address: u64) -> Place {
+    fn place(&self, address: u64) -> Location {
         let chunks = self.recent.partition_point(|(start, _)| start.address <= address);
         let segments = self.segments.partition_point(|segment| segment.start.address <= address);
         match (chunks, segments) {
-            _ if address >= self.end => Place::Memory(Bytes::new()),
+            _ if address >= self.end => Location::Memory(Bytes::new()),
             (1.., _) => {
                 let (start, records) = &self.recent[chunks - 1];
-                Place::Memory(records.slice((address - start.address) as usize..))
+                Location::Memory(records.slice((address - start.address) as usize..))
             }
-            (0, 1..) => Place::File(self.segments[segments - 1].clone(), self.end_of(segments - 1)),
-            (0, 0) => Place::Deleted,
+            (0, 1..) => Location::File(self.segments[segments - 1].clone(), self.end_of(segments - 1)),
+            (0, 0) => Location::Deleted,
         }
     }
 
@@ -329,7 +329,7 @@ impl Contents {
     }
 }
 
-impl Place {
+impl Location {
     fn read(self, address: u64, wanted: usize) -> Result<Option<Bytes>, StateError> {
         let (segment, end) = match self {
             Self::Deleted => return Ok(None),

@@ -40,7 +40,7 @@ fn long(index: u64) -> String {
 }
 
 /// The entry at `index`: a put, an overwrite, a delete, a retry, a membership or a setting.
-fn nth(index: u64) -> Entry {
+fn nth(index: u64) -> StateEntry {
     let key = |n: u64| format!("{}/{n:02}", n % 3);
     let text = long(index);
     let first = match index % 7 {
@@ -54,7 +54,7 @@ fn nth(index: u64) -> Entry {
     };
     if index.is_multiple_of(11) {
         let position = Position { term: 1, index };
-        return Entry { position, change: Change::Membership(Bytes::from(format!("members {index}"))) };
+        return StateEntry { position, change: StateChange::Membership(Bytes::from(format!("members {index}"))) };
     }
     entry(index, index, vec![first, put("always", &text).into()])
 }

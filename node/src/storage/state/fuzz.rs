@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::generation::Generation;
 use super::intact::{check, check_list};
 use super::record::{Record, records};
-use super::rows::{self, Applied, Head, Part};
+use super::rows::{self, Applied, Part, RowHeader};
 use super::tests::{entry, open, put};
 use crate::fuzz::same_again;
 use crate::model::Outcome;
@@ -47,7 +47,7 @@ pub(crate) fn row(bytes: &[u8]) {
 }
 
 pub(crate) fn row_samples() -> Vec<Vec<u8>> {
-    let plain = Head { create: 3, modify: 500, version: 1, lease: None, address: None };
+    let plain = RowHeader { create: 3, modify: 500, version: 1, lease: None, address: None };
     let part = Part { index: 8, writes: 1, deleted: 300, path: vec![true], ..Part::default() };
     let position = Some(Position { term: 2, index: 9 });
     let applied =
@@ -55,7 +55,7 @@ pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     let outcomes = vec![Outcome::Put { revision: 7, created: true }, Outcome::IdempotencyMismatch];
     vec![
         rows::encode_value(plain, None, b"value").to_vec(),
-        rows::encode_value(Head { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
+        rows::encode_value(RowHeader { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
         postcard::to_stdvec(&applied).unwrap(),
         postcard::to_stdvec(&outcomes).unwrap(),
         rows::expiry_row(77, "key"),

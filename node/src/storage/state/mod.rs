@@ -130,16 +130,16 @@ impl From<StateError> for ReadError {
 
 /// An entry of the log, as the state applies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct StateEntry {
     /// Its place in the log.
     pub position: Position,
     /// Its effect.
-    pub change: Change,
+    pub change: StateChange,
 }
 
 /// The effect of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum StateChange {
     /// Nothing.
     Nothing,
     /// A new membership, as replication encodes it.
@@ -153,7 +153,7 @@ pub enum Change {
     },
 }
 
-impl Change {
+impl StateChange {
     /// Bytes of the texts and values in it.
     pub fn size(&self) -> usize {
         match self {
@@ -287,7 +287,7 @@ impl State {
 
     /// Applies entries in order. Returns the outcomes of the writes of each entry. Blocks shortly, or longer while the
     /// engine flushes.
-    pub fn apply(&self, entries: &[Entry]) -> Result<Vec<Vec<Outcome>>, StateError> {
+    pub fn apply(&self, entries: &[StateEntry]) -> Result<Vec<Vec<Outcome>>, StateError> {
         let mut applier = self.applier()?;
         let generation = self.generation();
         applier.ahead = true;
@@ -328,7 +328,7 @@ impl State {
 
     /// Applies entries if the engine certainly does not block: a few microseconds for each write. `None`: it could
     /// block, and nothing was applied.
-    pub fn apply_at_once(&self, entries: &[Entry]) -> Option<Result<Vec<Vec<Outcome>>, StateError>> {
+    pub fn apply_at_once(&self, entries: &[StateEntry]) -> Option<Result<Vec<Vec<Outcome>>, StateError>> {
         self.generation().engine().is_ok_and(Engine::is_calm).then(|| self.apply(entries))
     }
 

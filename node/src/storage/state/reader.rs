@@ -184,33 +184,33 @@ impl Reader {
     }
 
     /// The results of a transaction's steps.
-    pub fn results(&self, txn: &Txn, ran: TxnOutcome) -> Result<TxnResult, ReadError> {
-        let steps = txn.steps(&ran.path);
+    pub fn results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
+        let steps = txn.steps(&outcome.path);
         let mut bytes = 0;
         let result = |(at, (step, existed)): (usize, (&&Step, &u64))| {
             let Step::Read(query) = step else { return Ok(StepResult::Existed(*existed)) };
-            let page = self.before_step(&ran, &steps, at)?.page(query)?;
+            let page = self.before_step(&outcome, &steps, at)?.page(query)?;
             bytes += page.size();
             if bytes > MAX_RESULTS {
                 return Err(ReadError::TooLarge(format!("its reads return more than {} MiB", MAX_RESULTS >> 20)));
             }
             Ok(StepResult::Read(page))
         };
-        let results = steps.iter().zip(&ran.existed).enumerate().map(result).collect::<Result<_, _>>()?;
-        Ok(TxnResult { revision: ran.revision, path: ran.path, results })
+        let results = steps.iter().zip(&outcome.existed).enumerate().map(result).collect::<Result<_, _>>()?;
+        Ok(TxnResult { revision: outcome.revision, path: outcome.path, results })
     }
 
     /// The keys as the step `at` of a transaction saw them. It needs a [`Hold`] from before the transaction.
     pub fn before_step<'a>(
         &'a self,
-        ran: &TxnOutcome,
+        outcome: &TxnOutcome,
         steps: &'a [&'a Step],
         at: usize,
     ) -> Result<Moment<'a>, ReadError> {
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // A transaction changes a key only once. So after that step, the key is as at the end.
-            _ => (ran.revision.saturating_sub(ran.changes(steps).into()), ran.revision, &steps[..at]),
+            _ => (outcome.revision.saturating_sub(outcome.changes(steps).into()), outcome.revision, &steps[..at]),
         };
         Ok(Moment { newest, earlier, ..self.held(oldest)? })
     }

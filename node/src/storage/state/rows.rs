@@ -275,7 +275,7 @@ pub(super) fn parse_session_row(row: &[u8]) -> Option<(u128, u64)> {
 
 /// The numbers at the start of a key's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct RowHeader {
     pub(super) create: u64,
     pub(super) modify: u64,
     pub(super) version: u64,
@@ -291,7 +291,7 @@ pub(super) struct Head {
 /// u64 version, u64 lease (0: none), u64 address      only if the highest bit of the create revision is set
 /// u16 length of the content type (65535: none), the type, the value
 /// ```
-pub(super) fn encode_value(head: Head, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
+pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
     // HTTP headers are far shorter than 65535 bytes.
     let content_type = content_type.filter(|text| text.len() < usize::from(NO_TYPE));
     let text = content_type.unwrap_or_default();
@@ -308,10 +308,10 @@ pub(super) fn encode_value(head: Head, content_type: Option<&[u8]>, value: &[u8]
 }
 
 /// Reads the start of a key's row, and returns the rest.
-pub(super) fn parse_head(mut row: &[u8]) -> Option<(Head, &[u8])> {
+pub(super) fn parse_head(mut row: &[u8]) -> Option<(RowHeader, &[u8])> {
     let first = number(&mut row)?;
     let modify = number(&mut row)?;
-    let mut head = Head { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
+    let mut head = RowHeader { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
     if first & EXTENDED != 0 {
         head.version = number(&mut row)?;
         head.lease = NonZeroU64::new(number(&mut row)?).map(LeaseId);
@@ -327,7 +327,7 @@ pub(super) fn parse_row(row: &Bytes) -> Option<Versioned> {
 
 /// Reads a key's row. `take` turns the content type and the value into bytes of their own.
 pub(super) fn parse_with(row: &[u8], take: impl Fn(&[u8]) -> Bytes) -> Option<Versioned> {
-    let (Head { create, modify, version, lease, .. }, rest) = parse_head(row)?;
+    let (RowHeader { create, modify, version, lease, .. }, rest) = parse_head(row)?;
     let (length, rest) = rest.split_first_chunk::<2>()?;
     let (content_type, value) = match u16::from_le_bytes(*length) {
         NO_TYPE => (None, rest),
@@ -353,11 +353,11 @@ fn number(bytes: &mut &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    const PLAIN: Head = Head { create: 1, modify: 2, version: 1, lease: None, address: None };
+    const PLAIN: RowHeader = RowHeader { create: 1, modify: 2, version: 1, lease: None, address: None };
 
     #[test]
     fn a_row_survives_its_encoding() {
-        let extended = Head { version: 3, lease: NonZeroU64::new(4).map(LeaseId), address: Some(0), ..PLAIN };
+        let extended = RowHeader { version: 3, lease: NonZeroU64::new(4).map(LeaseId), address: Some(0), ..PLAIN };
         for head in [PLAIN, extended] {
             for content_type in [None, Some(&b""[..]), Some(b"text/plain")] {
                 let row = encode_value(head, content_type, b"\0value");

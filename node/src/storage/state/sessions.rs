@@ -32,7 +32,7 @@ pub(super) struct Sessions {
 }
 
 /// A row and its new value; `None`: removed.
-pub(super) type Change = (Vec<u8>, Option<Bytes>);
+pub(super) type RowChange = (Vec<u8>, Option<Bytes>);
 
 /// The start of a row: the lowest number that is not settled, the stamp, and the outcomes with their places in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
@@ -138,7 +138,7 @@ impl Sessions {
     }
 
     /// The rows that the next batch has to change.
-    pub(super) fn rows(&mut self) -> Result<Vec<Change>, StateError> {
+    pub(super) fn rows(&mut self) -> Result<Vec<RowChange>, StateError> {
         let mut rows: Vec<_> = std::mem::take(&mut self.removed).into_iter().map(|row| (row, None)).collect();
         for id in std::mem::take(&mut self.touched) {
             let Some(Kept { session, owner, stored, changed }) = self.by_id.get_mut(&id) else { continue };
@@ -169,7 +169,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::super::tests::{crash, entry, open, put};
-    use super::super::{Entry, State};
+    use super::super::{State, StateEntry};
     use super::*;
     use crate::model::legacy::LegacyMark;
     use crate::model::{Command, Envelope, Origin, RetryMark, Write};
@@ -279,7 +279,7 @@ mod tests {
             let mut state = open(&dir);
             let mut tickets: Vec<Ticket> = Vec::new();
             let mut proposed: Vec<WriteId> = Vec::new();
-            let mut log: Vec<Entry> = Vec::new();
+            let mut log: Vec<StateEntry> = Vec::new();
             let mut batch: Vec<WriteId> = Vec::new();
             let mut applied: BTreeMap<u64, Outcome> = BTreeMap::new();
             for step in steps.into_iter().chain([Step::Cut]) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{fs, process, thread};
 
 use muster_node::model::{ClusterOperation, Keys, Operation, PageQuery, Put, Write};
-use muster_node::storage::state::{Change, Entry, State};
+use muster_node::storage::state::{State, StateChange, StateEntry};
 use muster_node::storage::{Position, Storage, StorageOptions};
 
 use crate::machine;
@@ -42,7 +42,7 @@ fn memory() -> String {
     format!("{resident:.0} MiB resident, {peak:.0} MiB at most")
 }
 
-fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> Entry {
+fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> StateEntry {
     let put = |key: u64| {
         // All values differ, so that nothing compresses.
         let value = (0..size as u64 / 8)
@@ -52,8 +52,8 @@ fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> Entry {
         Write::from(Operation::from(Put::new(key, value)))
     };
     let begin = (index == 0).then(|| ClusterOperation::BeginHistory.into());
-    let change = Change::Writes { stamp_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
-    Entry { position: Position { term: 1, index }, change }
+    let change = StateChange::Writes { stamp_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
+    StateEntry { position: Position { term: 1, index }, change }
 }
 
 fn next_index(state: &State) -> u64 {

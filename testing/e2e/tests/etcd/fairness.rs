@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use muster_e2e::cli::muster_reading;
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
-use muster_e2e::{Cluster, Http, Plan, binaries, eventually, strangers};
+use muster_e2e::{Cluster, Http, Plan, binaries, eventually, raw_sockets};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -60,7 +60,7 @@ async fn a_large_event_ends_none_of_many_watches() {
     let mut streams = join_all((0..EACH).map(|_| watch_key(&paused, "k"))).await;
     let body = r#"{"create_request":{"key":"aw=="}}"#;
     let request = format!("POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    let mut sockets = strangers::connect(cluster.nodes[0].http(), EACH, request.as_bytes()).await;
+    let mut sockets = raw_sockets::connect(cluster.nodes[0].http(), EACH, request.as_bytes()).await;
     join_all(sockets.iter_mut().map(|socket| read_until(socket, "}}\n\r\n"))).await;
     let mut other = watch_key(&client, "other").await;
 
@@ -88,7 +88,7 @@ async fn each_event_of_a_watch_is_a_chunk() {
     // nginx asks with HTTP/1.0, which has no chunks.
     for (version, end) in [("1.1", "\n\n\r\n"), ("1.0", "\n\n")] {
         let request = format!("GET /watch HTTP/{version}\r\nHost: localhost\r\n\r\n");
-        let mut sockets = strangers::connect(cluster.nodes[0].http(), 1, request.as_bytes()).await;
+        let mut sockets = raw_sockets::connect(cluster.nodes[0].http(), 1, request.as_bytes()).await;
         let text = read_until(&mut sockets[0], end).await;
         assert_eq!(text.contains("transfer-encoding: chunked"), version == "1.1", "{text}");
     }
@@ -137,7 +137,7 @@ async fn abandoned_calls_do_not_close_their_connection() {
         bytes.extend(frame(3, 0, stream, &[0, 0, 0, 8]));
     }
     bytes.extend(frame(6, 0, 0, b"is alive"));
-    let mut socket = strangers::connect(cluster.nodes[0].http(), 1, &bytes).await.remove(0);
+    let mut socket = raw_sockets::connect(cluster.nodes[0].http(), 1, &bytes).await.remove(0);
     let mut heard = Vec::new();
     while !String::from_utf8_lossy(&heard).contains("is alive") {
         let length = timeout(SOON, socket.read_buf(&mut heard)).await.unwrap().unwrap_or(0);
@@ -176,7 +176,7 @@ async fn wrong_passwords_hold_up_no_other_login() {
     let mut guesses = Vec::new();
     // One other address with many connections, and one connection from the user's own address.
     for _ in 0..100 {
-        let socket = strangers::connect_from(Ipv4Addr::new(127, 99, 0, 1), to).await.unwrap();
+        let socket = raw_sockets::connect_from(Ipv4Addr::new(127, 99, 0, 1), to).await.unwrap();
         let guesser = Client::new(socket, &cluster.endpoint(0)).await.unwrap();
         guesses.push(guesser.ask(Method::Authenticate, &login("guess")).await.unwrap());
     }
@@ -196,7 +196,7 @@ async fn wrong_passwords_hold_up_no_other_login() {
 #[tokio::test]
 #[ignore = "needs many open files"]
 async fn few_requests_without_credentials_wait_for_a_leader() {
-    strangers::open_files(4_000).expect("this test needs many open files");
+    raw_sockets::open_files(4_000).expect("this test needs many open files");
     let mut cluster = with_root(3).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
@@ -207,7 +207,7 @@ async fn few_requests_without_credentials_wait_for_a_leader() {
     })
     .await;
     let request = b"DELETE /kv?timeout=60s HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let mut crowd = strangers::connect(node.http(), 1_025, request).await;
+    let mut crowd = raw_sockets::connect(node.http(), 1_025, request).await;
     let answers = crowd.iter_mut().map(|socket| Box::pin(read_until(socket, "}}")));
     let first = futures_util::future::select_all(answers).await.0;
     assert!(first.starts_with("HTTP/1.1 429"), "{first}");
@@ -245,7 +245,8 @@ async fn a_stream_is_refused_after_its_first_request() {
 async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for _ in 0..200 {
-        let mut socket = strangers::connect(to, 1, b"HEAD /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.remove(0);
+        let mut socket =
+            raw_sockets::connect(to, 1, b"HEAD /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.remove(0);
         read_until(&mut socket, "\r\n\r\n").await;
         socket.write_all(b"G").await.unwrap();
         crowd.push(socket);
@@ -270,7 +271,7 @@ async fn connections_without_credentials_are_closed_first() {
     for (url, path) in [(cluster.registry.url(), "/nodes"), (cluster.endpoint(0), "/kv")] {
         let to = url.trim_start_matches("http://").parse().unwrap();
         let request = format!("HEAD {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        let mut user = strangers::connect(to, 1, request.as_bytes()).await.remove(0);
+        let mut user = raw_sockets::connect(to, 1, request.as_bytes()).await.remove(0);
         read_until(&mut user, "\r\n\r\n").await;
         let _crowd = crowd(to).await;
         Http::default().get(format!("{url}/livez")).ok().await;

@@ -85,14 +85,14 @@ impl Observer {
             connections.read(&sent);
         }
         let names = (1..=nodes).map(|node| format!("n{node}")).chain(clients.iter().map(|&name| name.to_owned()));
-        let figures = cluster.look(0, |node| node.view.figures()).expect("it leads");
-        let entry = Entry { number: 1, term: figures.term, value: "blue".to_owned() };
+        let raft = cluster.look(0, |node| node.view.raft_metrics()).expect("it leads");
+        let entry = Entry { number: 1, term: raft.term, value: "blue".to_owned() };
         let node = Node { log: vec![entry], told: 1, ..Node::default() };
         let mut this = Self {
             cluster,
             recording: Recording::new(names, FLIGHT),
             began: now(),
-            first: figures.last_log_index,
+            first: raft.last_log_index,
             connections,
             nodes: vec![node; nodes],
             arriving: Vec::new(),
@@ -263,15 +263,15 @@ impl Observer {
         for number in 0..self.nodes.len() {
             let node = &self.nodes[number];
             let mut state = node.state.clone();
-            if let Some(figures) = self.cluster.look(number, |node| node.view.figures()) {
-                let role = match figures.role {
+            if let Some(raft) = self.cluster.look(number, |node| node.view.raft_metrics()) {
+                let role = match raft.role {
                     Some(EngineRole::Leader) => "leader",
-                    _ if node.candidate == figures.term => "candidate",
+                    _ if node.candidate == raft.term => "candidate",
                     _ => "follower",
                 };
                 let log: Vec<_> = node.log.iter().map(|entry| &entry.value).collect();
-                let committed = self.number(Some(figures.applied_index));
-                state = json!({ "role": role, "term": figures.term, "log": log, "committed": committed });
+                let committed = self.number(Some(raft.applied_index));
+                state = json!({ "role": role, "term": raft.term, "log": log, "committed": committed });
             } else {
                 state["role"] = json!("dead");
             }

@@ -7,7 +7,7 @@ fn forged(length: usize, synced: u32) -> Bytes {
     let mut forged = Vec::new();
     for generation in (1..=12).cycle() {
         let brand = record::Brand { generation, salt: 0 };
-        let head = record::Head { kind: record::Kind::Entry, brand, index: 0, term: 1, previous: 0, synced };
+        let head = record::RecordHeader { kind: record::Kind::Entry, brand, index: 0, term: 1, previous: 0, synced };
         record::encode(&head, &[], &mut forged);
         if forged.len() > length {
             break;

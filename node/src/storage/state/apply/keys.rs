@@ -7,7 +7,7 @@ use crate::model::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rej
 use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
-use crate::storage::state::rows::{self, DELETED, Deletion, Head, KEY};
+use crate::storage::state::rows::{self, DELETED, Deletion, KEY, RowHeader};
 
 /// Rows that are read at a time.
 pub(super) const AT_ONCE: usize = 1024;
@@ -16,7 +16,7 @@ pub(super) const AT_ONCE: usize = 1024;
 const COMPARED_BYTES: usize = 16 << 20;
 
 /// The row of a key, and its numbers.
-type Row = (Bytes, Head);
+type Row = (Bytes, RowHeader);
 
 impl Applier<'_> {
     pub(super) fn apply_operation(&mut self, operation: &Operation) -> Result<Outcome, StateError> {
@@ -163,7 +163,7 @@ impl Applier<'_> {
         self.move_key(&put.key, before.and_then(|before| before.lease), lease)?;
         let revision = self.progress.applied.revision + 1;
         let counts = self.progress.applied.history.is_some();
-        let head = Head {
+        let head = RowHeader {
             create: before.map_or(revision, |before| before.create),
             modify: revision,
             version: before.filter(|_| counts).map_or(1, |before| before.version + 1),
@@ -188,7 +188,7 @@ impl Applier<'_> {
         let before = self.row(key)?.and_then(|(_, head)| head.lease);
         self.move_key(key, before, found.as_ref().and_then(|found| found.lease))?;
         let row = found.map(|Versioned { value, content_type, create_revision, modify_revision, version, lease }| {
-            let head = Head { create: create_revision, modify: modify_revision, version, lease, address: None };
+            let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
             rows::encode_value(head, content_type.as_deref(), &value)
         });
         self.set(rows::row(KEY, key), row);

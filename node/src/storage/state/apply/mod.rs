@@ -27,7 +27,7 @@ use super::rows::{
     self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
 };
 use super::sessions::Sessions;
-use super::{Change, Entry, State, StateError};
+use super::{State, StateChange, StateEntry, StateError};
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
 use crate::model::users::Users;
@@ -110,18 +110,18 @@ impl<'a> Applier<'a> {
     }
 
     /// Applies one entry. The engine has it after [`Self::commit`].
-    pub(super) fn apply(&mut self, entry: &Entry) -> Result<Vec<Outcome>, StateError> {
+    pub(super) fn apply(&mut self, entry: &StateEntry) -> Result<Vec<Outcome>, StateError> {
         if self.batch.size() > BATCH_BYTES {
             self.commit()?;
         }
         self.position = entry.position;
         let outcomes = match &entry.change {
-            Change::Nothing => Vec::new(),
-            Change::Membership(membership) => {
+            StateChange::Nothing => Vec::new(),
+            StateChange::Membership(membership) => {
                 self.set(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
-            Change::Writes { stamp_ms, writes } => self.apply_writes(*stamp_ms, writes)?,
+            StateChange::Writes { stamp_ms, writes } => self.apply_writes(*stamp_ms, writes)?,
         };
         self.progress.applied.position = Some(entry.position);
         self.progress.applied.part = None;

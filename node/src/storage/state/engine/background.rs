@@ -43,7 +43,7 @@ const TABLE: u64 = 64 << 20;
 pub(in crate::storage::state) const MERGE: u64 = 2 * RUNS as u64 * MAX_MEMTABLE + TOGETHER as u64 * TABLE;
 
 /// The state that the engine shares with its threads and its snapshots.
-pub(super) struct Shared {
+pub(super) struct EngineShared {
     pub(super) dir: PathBuf,
     pub(super) tree: AnyTree,
     /// Numbers flushes and sets of tables.
@@ -99,7 +99,7 @@ impl Status {
     }
 }
 
-impl Shared {
+impl EngineShared {
     pub(super) fn note_change(&self, status: &mut Status) {
         status.changes += 1;
         self.changed.notify_all();

@@ -29,7 +29,7 @@ use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNu
 use parking_lot::{Condvar, Mutex};
 
 pub(super) use self::background::MERGE;
-use self::background::{Mark, RUNS, Shared, Status};
+use self::background::{EngineShared, Mark, RUNS, Status};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
 use super::StateError;
 use super::event_log::{EventLog, Start};
@@ -48,7 +48,7 @@ pub(in crate::storage) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
 
 /// The engine. Dropping it loses what was not flushed.
 pub(in crate::storage) struct Engine {
-    shared: Arc<Shared>,
+    shared: Arc<EngineShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -87,7 +87,7 @@ impl Engine {
             failed: None,
             closed: false,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EngineShared {
             dir: dir.to_owned(),
             tree,
             numbers,
@@ -108,8 +108,8 @@ impl Engine {
     fn start(&mut self) -> std::io::Result<()> {
         #[cfg(not(simulated))]
         for (name, can_wait, step) in [
-            ("state-flush", false, Shared::flush as fn(&Shared) -> _),
-            ("state-merge", true, Shared::merge_some),
+            ("state-flush", false, EngineShared::flush as fn(&EngineShared) -> _),
+            ("state-merge", true, EngineShared::merge_some),
             ("state-history", false, |shared| Ok(shared.events.sync_beyond(0).map(|()| false)?)),
         ] {
             let shared = self.shared.clone();

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 use lsm_tree::range::prefix_to_range;
 
-use super::background::Shared;
+use super::background::EngineShared;
 use crate::storage::state::StateError;
 use crate::storage::state::view::{Range, View, ViewRows};
 
 /// All batches up to a moment.
 pub(in crate::storage) struct Snapshot {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<EngineShared>,
     pub(super) view: View,
 }
 
@@ -46,7 +46,7 @@ impl Snapshot {
 /// Rows and their values.
 pub(in crate::storage) struct RowIter {
     rows: ViewRows,
-    shared: Arc<Shared>,
+    shared: Arc<EngineShared>,
 }
 
 impl Iterator for RowIter {

@@ -48,8 +48,11 @@ fn keyed(operation: Operation, key: &str, digest: u64) -> Write {
     Write { command: Command::Kv(operation), envelope: Envelope::keyed(Idempotency { key: key.into(), digest }) }
 }
 
-pub(super) fn entry(index: u64, stamp_ms: u64, writes: Vec<Write>) -> Entry {
-    Entry { position: Position { term: 1, index }, change: Change::Writes { stamp_ms, writes: writes.into() } }
+pub(super) fn entry(index: u64, stamp_ms: u64, writes: Vec<Write>) -> StateEntry {
+    StateEntry {
+        position: Position { term: 1, index },
+        change: StateChange::Writes { stamp_ms, writes: writes.into() },
+    }
 }
 
 /// Applies one entry of one write.
@@ -70,7 +73,7 @@ fn everything() -> PageQuery {
 }
 
 /// Kills the process, starts it again, and replays the lost entries.
-pub(super) fn crash(dir: &mut TempDir, state: &mut State, log: &[Entry]) {
+pub(super) fn crash(dir: &mut TempDir, state: &mut State, log: &[StateEntry]) {
     let copy = crashed_copy(dir);
     *state = open(&copy);
     *dir = copy;

@@ -27,7 +27,7 @@ struct Run {
     watches: (Arc<Watches>, AbortOnDropHandle<()>),
     watchers: Vec<Watch>,
     model: Model,
-    log: Vec<Entry>,
+    log: Vec<StateEntry>,
     /// How often each situation has occurred.
     seen: BTreeMap<&'static str, usize>,
 }
@@ -196,9 +196,9 @@ impl Run {
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
             let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any(&is_lost) {
-                let ran =
+                let outcome =
                     crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
-                let results = self.state.reader().unwrap().results(txn, ran).unwrap().results;
+                let results = self.state.reader().unwrap().results(txn, outcome).unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }
                 };

@@ -96,8 +96,8 @@ fn configuration_and_membership_are_kept() {
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
         assert_eq!(apply(&state, 0, 0, plain(configure)), Outcome::Configured);
         assert!(configuration.has_changed().unwrap());
-        let membership = Change::Membership(Bytes::from_static(b"who"));
-        state.apply(&[Entry { position: Position { term: 1, index: 1 }, change: membership }]).unwrap();
+        let membership = StateChange::Membership(Bytes::from_static(b"who"));
+        state.apply(&[StateEntry { position: Position { term: 1, index: 1 }, change: membership }]).unwrap();
     }
     let state = open(&dir);
     assert_eq!(state.configuration().borrow().get("voters").map(String::as_str), Some("3"));

@@ -28,14 +28,14 @@ pub fn open_files(wanted: u64) -> Result<(), String> {
 /// # Panics
 /// When a connection is refused.
 pub async fn connect(to: SocketAddr, many: usize, saying: &[u8]) -> Vec<TcpStream> {
-    let mut strangers = Vec::with_capacity(many);
+    let mut sockets = Vec::with_capacity(many);
     for _ in 0..many {
-        let mut stranger = TcpStream::connect(to).await.expect("connect");
+        let mut socket = TcpStream::connect(to).await.expect("connect");
         // The server may have refused and closed the connection already, which is what the test provokes.
-        let _ = stranger.write_all(saying).await;
-        strangers.push(stranger);
+        let _ = socket.write_all(saying).await;
+        sockets.push(socket);
     }
-    strangers
+    sockets
 }
 
 /// Opens a connection from this loopback address.
@@ -49,12 +49,12 @@ pub async fn connect_from(from: Ipv4Addr, to: SocketAddr) -> std::io::Result<Tcp
 }
 
 /// Number of connections that the other side has closed. Reads and discards everything received.
-pub async fn ended(strangers: &mut [TcpStream]) -> usize {
+pub async fn ended(sockets: &mut [TcpStream]) -> usize {
     let mut ended = 0;
     let mut heard = vec![0; 64 * 1024];
-    for stranger in strangers {
+    for socket in sockets {
         ended += usize::from(loop {
-            match stranger.try_read(&mut heard) {
+            match socket.try_read(&mut heard) {
                 Ok(1..) => {}
                 Ok(0) => break true,
                 Err(error) => break error.kind() != std::io::ErrorKind::WouldBlock,
@@ -65,10 +65,10 @@ pub async fn ended(strangers: &mut [TcpStream]) -> usize {
 }
 
 /// Everything that a connection receives until the other side closes it or stays silent for this long.
-pub async fn hears(stranger: &mut TcpStream, silence: Duration) -> String {
+pub async fn hears(socket: &mut TcpStream, silence: Duration) -> String {
     let mut heard = Vec::new();
     let mut piece = [0; 4096];
-    while let Ok(Ok(length @ 1..)) = tokio::time::timeout(silence, stranger.read(&mut piece)).await {
+    while let Ok(Ok(length @ 1..)) = tokio::time::timeout(silence, socket.read(&mut piece)).await {
         heard.extend_from_slice(&piece[..length]);
     }
     String::from_utf8_lossy(&heard).into_owned()

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A reason why a node must not vote. The texts are for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Objection {
+pub enum Disqualification {
     /// Two nodes run under its identity. Neither votes while both run.
     Duplicate(String),
     /// Its disk was rolled back to an earlier state.
@@ -13,7 +13,7 @@ pub enum Objection {
     Replaced(String),
 }
 
-impl fmt::Display for Objection {
+impl fmt::Display for Disqualification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Duplicate(why) => write!(
