@@ -78,9 +78,11 @@ impl Client {
 }
 
 impl Stream {
-    /// Sends a request. The server may have ended the call already. Then [`Self::next`] returns the reason.
-    pub async fn send(&mut self, request: &impl Message) {
-        let _ = grpc::send(&mut self.requests, grpc::frame(request)).await;
+    /// Queues a request. The server may have ended the call already. Then [`Self::next`] returns the reason.
+    ///
+    /// The queue has no limit of its own. A caller with many requests must wait for their responses from time to time.
+    pub fn send(&mut self, request: &impl Message) {
+        self.send_bytes(grpc::frame(request), false);
     }
 
     /// Like [`Self::send`], for any bytes. `is_last` ends the requests.
@@ -139,7 +141,7 @@ mod tests {
         let client = Client::new(near, "http://test").await.unwrap();
         let mut stream = client.open(Method::Watch).await.unwrap();
         poll_fn(|cx| stream.requests.poll_reset(cx)).await.unwrap();
-        stream.send(&Empty {}).await;
+        stream.send(&Empty {});
         stream.send_bytes(Bytes::new(), true);
         assert_eq!(stream.next::<Empty>().await, Err(Status::OVERLOADED));
     }

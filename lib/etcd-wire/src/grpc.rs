@@ -8,11 +8,10 @@
 //!
 //! This module uses `h2` directly, because a call through tonic cost 1.5 times as much.
 
-use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use h2::{RecvStream, SendStream};
+use h2::RecvStream;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 
@@ -133,22 +132,6 @@ impl Inbox {
     pub(crate) async fn trailers(&mut self) -> Result<HeaderMap, Status> {
         Ok(self.stream.trailers().await?.unwrap_or_default())
     }
-}
-
-/// Sends bytes as fast as the other side reads them. h2 by itself would queue any amount.
-///
-/// # Errors
-/// When the stream has ended.
-pub async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<(), Status> {
-    while !bytes.is_empty() {
-        stream.reserve_capacity(bytes.len());
-        while stream.capacity() == 0 {
-            let closed = || Status::new(Code::Canceled, "the stream was closed");
-            poll_fn(|cx| stream.poll_capacity(cx)).await.ok_or_else(closed)??;
-        }
-        stream.send_data(bytes.split_to(stream.capacity().min(bytes.len())), false)?;
-    }
-    Ok(())
 }
 
 /// Adds the result of a call to its trailers, or to the headers of a response without messages.

@@ -164,7 +164,7 @@ async fn keep_alive(due: &[i64], muster: &mut Store) -> Result<(), Failure> {
             let mut stream = client.open(Method::LeaseKeepAlive).await?;
             let mut ended = None;
             for id in ids {
-                stream.send(&Lease { id: *id }).await;
+                stream.send(&Lease { id: *id });
             }
             for _ in ids {
                 ended = ended.or(stream.next::<LeaseResponse>().await?.filter(|renewed| renewed.ttl == 0));

@@ -66,7 +66,7 @@ impl Store {
     pub(super) async fn watch(&mut self, request: &impl Message) -> Result<Stream, Failure> {
         self.attempt(async |client| {
             let mut stream = client.open(Method::Watch).await?;
-            stream.send(request).await;
+            stream.send(request);
             Ok(stream)
         })
         .await

@@ -167,7 +167,7 @@ async fn watch(client: &Client, watches: u64) -> Stream {
     let create = WatchRequest { create_request, ..Default::default() };
     let mut stream = client.open(Method::Watch).await.unwrap();
     for _ in 0..watches {
-        stream.send(&create).await;
+        stream.send(&create);
         assert!(stream.next::<WatchResponse>().await.unwrap().unwrap().created);
     }
     stream

@@ -64,7 +64,7 @@ impl Door for GrpcDoor {
             let response = tokio::select! {
                 response = stream.next::<WatchResponse>() => response,
                 _ = ticks.tick() => {
-                    stream.send(&request).await;
+                    stream.send(&request);
                     request = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
                     continue;
                 }

@@ -237,7 +237,7 @@ async fn a_stream_is_refused_after_its_first_request() {
     if stream.next_bytes().now_or_never().is_some() {
         return assert!(began.elapsed() >= Duration::from_secs(2), "the refusal did not wait for the request");
     }
-    stream.send(&Lease { id: 1 }).await;
+    stream.send(&Lease { id: 1 });
     assert_eq!(stream.next_bytes().await, Err(Status::EMPTY_USER));
 }
 

@@ -124,7 +124,7 @@ async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
     let from_the_start = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
     let mut unread = stalled.open(Method::Watch).await.unwrap();
     for _ in 0..20 {
-        unread.send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() }).await;
+        unread.send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() });
     }
     // Three watches in turn take longer than the first stream needs to fill its window.
     for _ in 0..3 {

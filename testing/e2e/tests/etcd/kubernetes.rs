@@ -104,7 +104,7 @@ async fn scenario(endpoint: String) {
     assert!(claimed.succeeded && !txn(claim).await.succeeded);
     let ask = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
     let progress = muster_e2e::eventually("progress", SOON, async || {
-        stream.send(&ask).await;
+        stream.send(&ask);
         tokio::time::timeout(std::time::Duration::from_millis(100), next::<WatchResponse>(&mut stream)).await.ok()
     });
     let progress = progress.await;

@@ -54,7 +54,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
     // One delete has 6 MB of previous values. Two watches share a stream, and only one takes fragments.
     let (mut stream, _) = watch(&client, WatchCreateRequest { prev_kv: true, fragment: true, ..watching("k/") }).await;
     let second = WatchCreateRequest { prev_kv: true, ..watching("k/") };
-    stream.send(&WatchRequest { create_request: Some(second), ..Default::default() }).await;
+    stream.send(&WatchRequest { create_request: Some(second), ..Default::default() });
     assert_eq!(next::<WatchResponse>(&mut stream).await.watch_id, 1);
     let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: true };
     assert_eq!(client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 20);
@@ -141,7 +141,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let (mut stream, _) = watch(&client, watching("a")).await;
-    stream.send(&WatchRequest { create_request: Some(watching("b")), ..Default::default() }).await;
+    stream.send(&WatchRequest { create_request: Some(watching("b")), ..Default::default() });
     assert!(next::<WatchResponse>(&mut stream).await.created);
     let writer = client.clone();
     let writes = tokio::spawn(async move {
@@ -154,7 +154,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     let mut answers = 0;
     let ask = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
     while answers < 100 {
-        stream.send(&ask).await;
+        stream.send(&ask);
         let response: WatchResponse = next(&mut stream).await;
         events += response.events.len() as i64;
         if response.watch_id == -1 {
