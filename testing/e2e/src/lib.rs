@@ -35,7 +35,6 @@ pub mod process;
 pub mod raw_sockets;
 pub mod ready;
 pub mod registry;
-pub mod skip;
 pub mod tap;
 pub mod torture;
 pub mod wait;

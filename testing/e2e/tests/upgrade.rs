@@ -1,7 +1,6 @@
 //! Nodes of the previous and the current release run together during a rolling upgrade.
 //!
-//! `MUSTER_OLD_BIN_DIR` names the folder with the binaries of the previous release. Without it, these tests are
-//! skipped.
+//! `MUSTER_OLD_BIN_DIR` names the folder with the binaries of the previous release.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::path::PathBuf;
@@ -16,7 +15,6 @@ use muster_e2e::cli::muster;
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Answer, Http};
-use muster_e2e::skip::not_asked_for;
 use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,16 +28,7 @@ const STOP: Duration = Duration::from_secs(10);
 const PATIENT: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
 
 fn old(name: &str) -> PathBuf {
-    binaries::old_program(name).expect("checked before")
-}
-
-/// Skips the test if there is no previous release to test with.
-fn skipped() -> bool {
-    let skipped = binaries::old_program("muster-node").is_none();
-    if skipped {
-        not_asked_for("MUSTER_OLD_BIN_DIR does not name the binaries of the previous release");
-    }
-    skipped
+    binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR must name the binaries of the previous release")
 }
 
 /// A registry and three nodes of the previous release that agree on the members. Both keyspaces have `early`.
@@ -163,10 +152,8 @@ fn failed(histories: &[History]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn a_rolling_upgrade_fails_no_write() {
-    if skipped() {
-        return;
-    }
     let new = binaries::program("muster-node");
     let mut cluster = old_cluster().await;
     let mut histories = Vec::new();
@@ -208,10 +195,8 @@ async fn a_rolling_upgrade_fails_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn users_retries_and_locks_survive_a_rolling_upgrade() {
-    if skipped() {
-        return;
-    }
     let mut cluster = old_cluster().await;
     add_users(&mut cluster, 0).await;
     cluster.same_everywhere("").await;
@@ -236,10 +221,8 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn the_previous_release_joins_a_new_cluster() {
-    if skipped() {
-        return;
-    }
     let mut cluster = Plan::new(1).args(&PATIENT).start().await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "").ok().await;
     for _ in 0..2 {
@@ -289,10 +272,8 @@ async fn a_node_before_3_4_is_refused_and_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn a_node_can_go_back_with_its_data_dir() {
-    if skipped() {
-        return;
-    }
     let mut cluster = old_cluster().await;
     let node = (cluster.settled().await + 1) % 3;
     let mut histories = Vec::from(replaced(&mut cluster, node, binaries::program("muster-node"), "up").await);
@@ -305,10 +286,8 @@ async fn a_node_can_go_back_with_its_data_dir() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn a_new_node_joins_a_cluster_of_the_previous_release() {
-    if skipped() {
-        return;
-    }
     let mut cluster = old_cluster().await;
     let node = cluster.add(&[]);
     cluster.nodes[node].start().await;

@@ -1,7 +1,7 @@
 //! Sends the same random requests to the real etcd and to Muster, over gRPC and over JSON, and compares the responses.
 //!
 //! ```sh
-//! MUSTER_ETCD_REQUESTS=2000000 MUSTER_ETCD_SEED=7 cargo test --release -p muster-e2e differential -- --nocapture
+//! MUSTER_ETCD_REQUESTS=2000000 MUSTER_ETCD_SEED=7 cargo test --release -p muster-e2e differential -- --ignored
 //! ```
 
 use std::collections::BTreeMap;
