@@ -107,12 +107,6 @@ release-check *steps:
 archive:
     deploy/package
 
-# Make the crates, and check that they compile
-[group('release')]
-crates *args:
-    cargo package --locked --workspace --exclude base2histogram --exclude muster-bench --exclude muster-e2e \
-        --exclude muster-sim --exclude muster-test-support "$@"
-
 # Compile with profile-guided optimization, and build the images
 [group('release')]
 images:

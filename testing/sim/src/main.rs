@@ -1,5 +1,5 @@
-//! Runs many seeds, `whole --from 1 --count 1000`, or a single one with its log, `whole --from 17 --story`. Also records
-//! the scenes of the course, `whole --record course/scenes`.
+//! Runs many seeds (`--from 1 --count 1000`), or a single one with its log (`--from 17 --story`). Also records the scenes
+//! of the course (`--record course/scenes`). Start it with `testing/sim/cargo run --`.
 
 #[cfg(not(simulated))]
 fn main() -> std::process::ExitCode {
@@ -22,7 +22,7 @@ mod simulated {
     use muster_sim::course;
     use muster_sim::run::{Plan, run};
 
-    /// The allocator of `muster-node`. That of the system takes a tenth of a run.
+    /// The allocator of `muster-node`. The system's allocator takes a tenth of a run.
     #[global_allocator]
     static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -84,7 +84,7 @@ mod simulated {
             if !report.violations.is_empty() || different.is_some() {
                 failed += 1;
                 if !arguments.keep_going {
-                    println!("reproduce it with: whole --from {seed} --story");
+                    println!("reproduce it with: testing/sim/cargo run -- --from {seed} --story");
                     break;
                 }
             }
