@@ -124,7 +124,7 @@ impl Page {
     }
 
     fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
-        // The library appends both endings.
+        // The library appends `_total` to the name of a counter, and a period to each help text.
         self.0.register(name.trim_end_matches("_total"), help.trim_end_matches('.'), metric);
     }
 }

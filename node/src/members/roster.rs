@@ -45,8 +45,9 @@ pub struct FounderVote {
     pub supports: Option<Uuid>,
 }
 
-/// Release 3.4 reads these bytes as flags for the ring, the history and users. It does not use a feature without them.
+/// Tells release 3.4 that this node knows the ring. That release uses a feature only if all nodes know it.
 const BEFORE_VOTE: [u8; 1] = [2];
+/// Tells release 3.4 that this node knows the history and users.
 const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// In the place of a [`FounderVote`]. No release can read it as one.
 const NO_VOTE: [u8; 2] = [0, 2];

@@ -32,7 +32,7 @@ pub struct Write {
 pub enum Envelope {
     /// Replicas apply the write each time, and check no permissions.
     Bare,
-    /// Replicas apply the write once, and check no permissions. Only earlier releases create this envelope.
+    /// Replicas apply the write once, and check no permissions. Only releases up to 3.4 create this envelope.
     Legacy(LegacyMark),
     /// Replicas check the author's permissions.
     Authored(Origin),

@@ -253,8 +253,8 @@ async fn submit<P>(
     }
 }
 
-/// Puts the commands first that a new, restored or old state needs before any write of this release. Returns their
-/// number. A repeated command has no effect, so this node's state may be behind.
+/// Prepends the commands that a new, restored or old state needs before any write of this release. Returns their
+/// number. If this node's state is behind, it repeats a command, which has no effect.
 fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> usize {
     let mut upgrades = Vec::new();
     if context.progress.borrow().history.is_none() {

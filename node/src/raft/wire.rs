@@ -68,7 +68,7 @@ impl Request for Call {
             | Self::Ping
             | Self::Recall
             | Self::Lease(_) => true,
-            // Forwarded writes have marks for retries. But if a peer does not answer, it is mostly because of these.
+            // Forwarded writes have marks for retries. But these calls are the usual reason for a silent peer.
             Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
         }
     }

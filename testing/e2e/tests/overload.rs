@@ -14,7 +14,7 @@ use muster_e2e::raw_sockets::open_files;
 use muster_e2e::{Cluster, History, Http, eventually};
 use tokio::task::JoinSet;
 
-/// The limit of a node: `node/src/api/http/load.rs`.
+/// The limit of a node: `node/src/api/admission.rs`.
 const IN_FLIGHT: usize = 4_096;
 const BODIES: u64 = 64 << 20;
 /// A refusal only needs to check a counter.

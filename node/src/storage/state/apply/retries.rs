@@ -36,7 +36,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Applies a write exactly as the release did that logged it. There, sessions expire only when another one begins.
+    /// Applies a write by the rules of cluster version 0: sessions expire only when another session begins.
     fn apply_legacy(&mut self, write: &Write, mark: &LegacyMark) -> Result<Outcome, StateError> {
         match mark.decode() {
             LegacyRetry::Key(idempotency) => self.apply_with_key(write, idempotency),
