@@ -100,7 +100,8 @@ fn probes_and_acks_do_not_allocate() {
     for keys in [Keyring::default(), Keyring::sealed(Key::new([7; KEY_LEN]))] {
         let mut world = World::new(&keys);
         world.run(WARM_UP);
-        (world.allocations, world.steps) = (0, 0);
+        world.allocations = 0;
+        world.steps = 0;
         world.run(MEASURED);
         let probes = world.members[0].stats().probes_direct;
         let steps = world.steps;

@@ -145,7 +145,8 @@ impl Run {
                 ["as", other] => {
                     let disk = self.names.get(other).map_or(Stamp::ZERO, |other| self.sim.host(*other).disk);
                     let node = self.node(name);
-                    (node.id, node.disk) = (id(other), disk);
+                    node.id = id(other);
+                    node.disk = disk;
                 }
                 ["at", other] => self.node(name).address = address(other),
                 ["clock", ms] => {

@@ -137,7 +137,9 @@ impl World {
         for _ in 0..6 {
             let now = self.owners.iter().map(|owner| owner.clock).max().unwrap() + 2 * MINUTE;
             for owner in &mut self.owners {
-                (owner.is_away, owner.clock, owner.copy.horizon) = (false, now, self.layout.horizon);
+                owner.is_away = false;
+                owner.clock = now;
+                owner.copy.horizon = self.layout.horizon;
             }
             (0..2 * OWNERS).for_each(|at| self.compare(at % OWNERS));
             (0..OWNERS).for_each(|at| self.forget_deletes(at));

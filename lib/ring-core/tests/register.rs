@@ -446,7 +446,8 @@ impl World {
         }
         if !now.is_held_by(number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
-            (node.record, node.recent) = (Record::default(), Recent::new(time(at)));
+            node.record = Record::default();
+            node.recent = Recent::new(time(at));
             node.start += 1;
         }
         if now.newcomers().any(|newcomer| newcomer == number) {

@@ -199,8 +199,10 @@ mod tests {
         let event = Instant::now();
         let mut history = history([Fate::Acked(1), Fate::Acked(2)]);
         let ms = Duration::from_millis;
-        (history.writes[0].started, history.writes[0].ended) = (event - ms(5), event + ms(1));
-        (history.writes[1].started, history.writes[1].ended) = (event - ms(5), event + ms(300));
+        history.writes[0].started = event - ms(5);
+        history.writes[0].ended = event + ms(1);
+        history.writes[1].started = event - ms(5);
+        history.writes[1].ended = event + ms(300);
         assert_eq!(history.next_ack_after(event), Some(ms(300)));
     }
 }

@@ -62,7 +62,8 @@ impl Node {
     pub async fn ready(&mut self) {
         let ready = self.process.ready().await;
         let seen = |at: SocketAddr| SocketAddr::new(self.host.unwrap_or(at.ip()), at.port());
-        (self.http, self.peer) = (Some(seen(ready.http)), ready.peer.map(seen));
+        self.http = Some(seen(ready.http));
+        self.peer = ready.peer.map(seen);
     }
 
     /// Starts the node and waits until it is ready.

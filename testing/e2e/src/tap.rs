@@ -66,7 +66,8 @@ async fn streams(listener: TcpListener, to: SocketAddr, way: Duration, heard: Ar
             // If the node refuses the connection, the tap can only close its own.
             let Ok(far) = TcpStream::connect(to).await else { return };
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
-            let ((near_read, near_write), (far_read, far_write)) = (near.into_split(), far.into_split());
+            let (near_read, near_write) = near.into_split();
+            let (far_read, far_write) = far.into_split();
             tokio::join!(carry(near_read, far_write, way, &heard), carry(far_read, near_write, way, &heard));
         });
     }

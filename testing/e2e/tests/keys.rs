@@ -227,7 +227,8 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
         let now = keys(&cluster, &fresh, &["remove", &old]).await;
         assert!(now.iter().all(|(_, ring)| *ring == [name.clone()]), "{now:?}");
         load.go_on().await;
-        (old, file) = (name, fresh);
+        old = name;
+        file = fresh;
     }
     for node in 0..3 {
         let st = cluster.status(node).await;

@@ -71,7 +71,8 @@ async fn at_rest(cluster: &Cluster, node: usize) -> u64 {
     until(SOON, async || {
         let now = weigh();
         if now < lowest - lowest / 50 {
-            (lowest, since) = (now, Instant::now());
+            lowest = now;
+            since = Instant::now();
         }
         (since.elapsed() > Duration::from_secs(2)).then_some(())
     })

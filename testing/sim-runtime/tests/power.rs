@@ -40,7 +40,9 @@ fn two_syncs(fails: Option<(u64, Moment)>) -> (Vec<bool>, Vec<u8>, Sectors) {
     });
     sim.step();
     assert_eq!(sim.is_powered(0), fails.is_none());
-    let (results, file, sectors) = (results.lock().unwrap().clone(), file.lock().unwrap().clone(), sim.sectors(0));
+    let results = results.lock().unwrap().clone();
+    let file = file.lock().unwrap().clone();
+    let sectors = sim.sectors(0);
     (results, vec![file[0], file[512]], sectors)
 }
 

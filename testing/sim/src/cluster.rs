@@ -150,7 +150,8 @@ impl Cluster {
             }
         }
         let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
-        (flags.snapshot_every.0, flags.log_keep.0) = (SNAPSHOT_EVERY, SEGMENT);
+        flags.snapshot_every.0 = SNAPSHOT_EVERY;
+        flags.log_keep.0 = SEGMENT;
         flags
     }
 

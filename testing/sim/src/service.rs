@@ -135,7 +135,8 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
                         .iter()
                         .map(|(key, versioned)| (String::from_utf8_lossy(key).into_owned(), found(versioned))),
                 );
-                (query.start_after, query.revision) = (read.data.next(), Some(read.data.revision));
+                query.start_after = read.data.next();
+                query.revision = Some(read.data.revision);
                 if !read.data.more {
                     all.retain(|(key, _): &(String, Found)| !key.starts_with(coordination::ALL));
                     let applied = Some(read.data.revision);

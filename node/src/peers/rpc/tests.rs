@@ -34,7 +34,8 @@ type Dialling = BoxFuture<'static, Result<&'static str, ConnectError>>;
 
 fn connection() -> (Near, Far) {
     let (near, far) = duplex(1024);
-    let ((reader, writer), (far_reader, far_writer)) = (split(near), split(far));
+    let (reader, writer) = split(near);
+    let (far_reader, far_writer) = split(far);
     (Ends { reader: FrameReader::new(reader), writer }, (FrameReader::new(far_reader), far_writer))
 }
 
@@ -159,7 +160,8 @@ async fn a_peer_that_takes_no_response_is_given_up() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_has_time_to_answer_after_a_long_request() {
     let (near, far) = duplex(1024);
-    let ((reader, writer), (mut far_reader, mut far_writer)) = (split(near), split(far));
+    let (reader, writer) = split(near);
+    let (mut far_reader, mut far_writer) = split(far);
     let mut near = Ends { reader: FrameReader::new(reader), writer };
     let mut frame = BytesMut::new();
     let mut part = [0; 1024];
@@ -184,7 +186,8 @@ async fn a_peer_has_time_to_answer_after_a_long_request() {
 #[tokio::test(start_paused = true)]
 async fn a_fresh_connection_takes_over_repeatable_requests() {
     let (mut near, mut far) = connection();
-    let ((read, mut was_read), (write, written)) = (job(read()), job(Ask::Write));
+    let (read, mut was_read) = job(read());
+    let (write, written) = job(Ask::Write);
     let began = Instant::now();
     let redial = || -> Dialling { Box::pin(async { Ok("fresh") }) };
     let (ended, mut unanswered) = run_until_end(&mut near, vec![read, write], redial).await;

@@ -127,7 +127,8 @@ impl Switch {
     /// Ends a power failure.
     pub(super) fn revive(&self) {
         let mut state = self.lock();
-        (state.died, state.trouble.dies) = (None, None);
+        state.died = None;
+        state.trouble.dies = None;
     }
 
     pub(super) fn note_full(&self) {

@@ -86,7 +86,8 @@ async fn index(world: &World, nodes: &[usize], which: &str) -> Option<(u64, u64)
     let mut greatest = 0;
     for &node in nodes {
         let index = world.cluster.nodes[node].metric(&world.http, &series).await?;
-        (least, greatest) = (least.min(index), greatest.max(index));
+        least = least.min(index);
+        greatest = greatest.max(index);
     }
     Some((least, greatest))
 }

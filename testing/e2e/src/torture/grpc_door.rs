@@ -175,7 +175,8 @@ fn lacks_previous(event: &Event, revision: u64) -> bool {
 
 fn change(event: &Event) -> Message {
     let kv = event.kv.as_ref().expect("an event has a key");
-    let (Found { value, revision }, previous) = (found(kv), event.prev_kv.as_ref().map(found));
+    let Found { value, revision } = found(kv);
+    let previous = event.prev_kv.as_ref().map(found);
     Message::Event(Change {
         revision,
         key: text(&kv.key),

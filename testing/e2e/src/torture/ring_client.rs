@@ -227,7 +227,8 @@ pub(super) async fn read_all(world: &mut World) -> Result<(), String> {
             keys.insert(done.key.clone());
         }
     }
-    let (mut differing, mut why): (Vec<String>, _) = (keys.iter().cloned().collect(), String::new());
+    let mut differing: Vec<String> = keys.iter().cloned().collect();
+    let mut why = String::new();
     let are_equal = until(EQUAL_WITHIN, async || {
         while let Some(key) = differing.last() {
             let mut copies = Vec::new();

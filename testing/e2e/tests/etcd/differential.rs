@@ -174,7 +174,8 @@ impl Trial {
         if method == Method::Txn && is_of_a_put && responses[1]["code"] == Code::OutOfRange as u8 {
             return Value::Null;
         }
-        let ([etcd, muster], request) = (responses, String::from_utf8(request.to_json()).unwrap());
+        let [etcd, muster] = responses;
+        let request = String::from_utf8(request.to_json()).unwrap();
         assert!(etcd == muster, "seed {}: {method:?} {request}\n  etcd: {etcd}\nMuster: {muster}", self.seed);
         let result = etcd["message"].as_str().unwrap_or(if etcd.is_array() { "events" } else { "ok" });
         *self.seen.entry(format!("{method:?}: {result}")).or_default() += 1;

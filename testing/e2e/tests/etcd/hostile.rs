@@ -128,7 +128,8 @@ async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
     }
     // Three watches in turn take longer than the first stream needs to fill its window.
     for _ in 0..3 {
-        let ((mut stream, _), mut events) = (super::watch(&client, from_the_start.clone()).await, 0);
+        let (mut stream, _) = super::watch(&client, from_the_start.clone()).await;
+        let mut events = 0;
         while events < 30 {
             events += super::next::<WatchResponse>(&mut stream).await.events.len();
         }

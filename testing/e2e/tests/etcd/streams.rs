@@ -225,7 +225,8 @@ async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     strict.metadata.insert("hasleader", "true".parse().unwrap());
     let mut health = patient.ask(Method::HealthWatch, &HealthRequest::default()).await.unwrap();
     while next::<HealthResponse>(&mut health).await.status != ServingStatus::SERVING {}
-    let ((mut stays, _), (mut ends, _)) = (watch(&patient, watching("k")).await, watch(&strict, watching("k")).await);
+    let (mut stays, _) = watch(&patient, watching("k")).await;
+    let (mut ends, _) = watch(&strict, watching("k")).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     assert_eq!(timeout(SOON, ends.next::<WatchResponse>()).await.unwrap(), Err(Status::NO_LEADER));

@@ -266,7 +266,8 @@ pub(super) fn handle_segments(connection: &Arc<Connection>, side: Side) {
         direction.retry_at = now + direction.retry_pause;
         return with(|world| world.put(direction.retry_at, Arrival::Segments(connection.clone(), side)));
     }
-    (direction.retry_pause, direction.lost_since) = (0, None);
+    direction.retry_pause = 0;
+    direction.lost_since = None;
     while let Some((due, _)) = direction.in_flight.front()
         && *due <= now
     {

@@ -55,7 +55,8 @@ pub(super) fn record() -> Recording {
     // Muster tells three members at a time. With one, the picture is clearer.
     let parameters = Parameters { gossip_fanout: 1, ..Parameters::LAN };
     let mut sim = Sim::new(parameters, SEED, Listener::default());
-    (sim.network.latency, sim.network.loss) = (Latency::Fixed(FLIGHT), 0.1);
+    sim.network.latency = Latency::Fixed(FLIGHT);
+    sim.network.loss = 0.1;
     for _ in 0..MEMBERS {
         sim.add_next();
     }

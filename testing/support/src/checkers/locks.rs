@@ -20,7 +20,8 @@ pub fn check(record: &Record) -> Vec<String> {
     }
     held.sort_unstable();
     let clash = |pair: &[(u64, u64, u64)]| {
-        let ((from, until, token), (next_from, _, next)) = (pair[0], pair[1]);
+        let (from, until, token) = pair[0];
+        let (next_from, _, next) = pair[1];
         (next_from < until || next <= token)
             .then(|| format!("token {token} held the lock from {from} to {until}, and token {next} from {next_from}"))
     };

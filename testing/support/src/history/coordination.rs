@@ -326,7 +326,8 @@ async fn transact(door: &impl Door, client: usize, mut dice: StdRng, goes_on: im
         if let (Reply::Listed(_, revision, found), true) =
             (ask(door, client + dice.random_range(0..2), wanted).await, is_txn)
         {
-            (known, latest) = (found.into_iter().collect(), revision);
+            known = found.into_iter().collect();
+            latest = revision;
         }
         sleep(PACE).await;
     }

@@ -91,7 +91,8 @@ fn kill(evidence: &mut Evidence, n: usize) {
     silence(evidence, n);
     for status in evidence.nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
         for link in status.network.iter_mut().filter(|link| link.id == id(n as u128)) {
-            (link.connected, link.last_error) = (false, Some("Connection refused".to_owned()));
+            link.connected = false;
+            link.last_error = Some("Connection refused".to_owned());
         }
     }
 }
@@ -166,7 +167,8 @@ fn the_ring_has_findings_of_its_own() {
     };
     assert_eq!(found(&|_| ()), []);
     let unavailable = found(&|ring| {
-        (ring.unavailable, ring.failures_tolerated) = (7, 0);
+        ring.unavailable = 7;
+        ring.failures_tolerated = 0;
         ring.nodes[2].alive = false;
     });
     let what =
@@ -201,7 +203,9 @@ fn a_leader_without_a_majority_is_none() {
     kill(&mut evidence, 2);
     kill(&mut evidence, 3);
     let led = |status: &mut Status| {
-        (status.role, status.leader, status.no_leader_reason) = (Some(Role::Leader), None, Some("no majority".into()));
+        status.role = Some(Role::Leader);
+        status.leader = None;
+        status.no_leader_reason = Some("no majority".into());
     };
     change(&mut evidence, 1, led);
     let first = &diagnose(&evidence)[0];
@@ -256,7 +260,8 @@ fn a_stream_may_be_cut_in_one_direction() {
     change(&mut evidence, 2, |status| status.network[1].connected = false);
     assert_eq!(found(&evidence).len(), 1, "it has not tried yet");
     let cut = |status: &mut Status| {
-        (status.network[1].connected, status.network[1].last_error) = (false, Some("refused".to_owned()));
+        status.network[1].connected = false;
+        status.network[1].last_error = Some("refused".to_owned());
     };
     change(&mut evidence, 2, cut);
     assert_eq!(found(&evidence)[0].1, "n2 cannot reach the peer port of n3, though n3 reaches n2: refused");
@@ -270,7 +275,9 @@ fn nodes_without_a_cluster_need_no_streams() {
     let mut evidence = well();
     for n in 1..=3 {
         change(&mut evidence, n, |status| {
-            (status.cluster_id, status.leader, status.voters) = (None, None, Vec::new());
+            status.cluster_id = None;
+            status.leader = None;
+            status.voters = Vec::new();
             status.network.iter_mut().for_each(|link| link.connected = false);
         });
     }
@@ -315,7 +322,8 @@ fn another_cluster_that_a_node_has_met_is_critical() {
 fn a_peer_that_declines_has_answered() {
     let mut evidence = well();
     let decline = |status: &mut Status| {
-        (status.network[1].connected, status.network[1].last_error) = (false, Some("declined: no member".to_owned()));
+        status.network[1].connected = false;
+        status.network[1].last_error = Some("declined: no member".to_owned());
     };
     change(&mut evidence, 2, decline);
     let first = &diagnose(&evidence)[0];
@@ -335,7 +343,8 @@ fn old_disks_of_a_majority_need_a_decision() {
         evidence.nodes[n - 1].health = Some(Health::of(BTreeMap::from([("leader".to_owned(), check)])));
     }
     change(&mut evidence, 3, |status| {
-        (status.network[0].connected, status.network[0].last_error) = (false, Some(format!("declined: {old}")));
+        status.network[0].connected = false;
+        status.network[0].last_error = Some(format!("declined: {old}"));
     });
     let all = diagnose(&evidence);
     let what = "there is no leader, so writes fail (no majority; old copies of disks must not vote: n1, n2)";

@@ -143,12 +143,14 @@ impl Model {
     fn administer(&mut self, operation: &ClusterOperation, position: Position) -> Result<(), Rejection> {
         match operation {
             ClusterOperation::BeginHistory if self.floor.is_none() => {
-                (self.complete_from, self.revision) = (self.revision + 1, self.revision.max(1));
+                self.complete_from = self.revision + 1;
+                self.revision = self.revision.max(1);
                 self.floor = Some(self.revision);
             }
             ClusterOperation::SkipRevisions { count } => {
                 self.revision += count;
-                (self.floor, self.complete_from) = (self.floor.map(|_| self.revision), self.revision + 1);
+                self.floor = self.floor.map(|_| self.revision);
+                self.complete_from = self.revision + 1;
             }
             ClusterOperation::Expire { term, seen, leases } if *term == position.term => {
                 for id in leases {
