@@ -102,13 +102,13 @@ pub fn run(plan: &Plan) -> Report {
             .iter_mut()
             .for_each(|injection| injection.fault = injection.fault.replace("Halves", "CutOff"));
     }
-    // A failed run is judged as well, because the failure may hide a lost write.
-    let mut judged = checkers::check(&record);
+    // A failed run is checked as well, because the failure may hide a lost write.
+    let mut from_checkers = checkers::check(&record);
     if !violations.is_empty() && record.copies.is_empty() {
         // No node could be read, so nothing is known about lost writes.
-        judged.retain(|violation| violation.checker != "durable");
+        from_checkers.retain(|violation| violation.checker != "durable");
     }
-    violations.extend(judged);
+    violations.extend(from_checkers);
     violations.extend(run.cluster.layouts.check());
     violations
         .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { checker: "served", what }));

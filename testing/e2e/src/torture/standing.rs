@@ -74,8 +74,8 @@ async fn of_keys(world: &World, standing: &mut Standing) -> Result<(), String> {
         }
         let answer = call.send().await.map_err(|lost| lost.reason)?;
         let page: Page = answer.parsed().ok_or_else(|| answer.text())?;
-        let judged = page.items.into_iter().filter(|item| !item.key.to_string().starts_with(OWN));
-        standing.created.extend(judged.map(|item| (item.key.to_string(), item.create_revision)));
+        let checked = page.items.into_iter().filter(|item| !item.key.to_string().starts_with(OWN));
+        standing.created.extend(checked.map(|item| (item.key.to_string(), item.create_revision)));
         after = page.next.map(|key| key.to_string());
         if after.is_none() {
             break;

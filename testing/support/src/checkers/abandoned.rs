@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn a_key_that_stays_behind_is_found() {
         let gave_up = || held().changed(1, 3, &[("_locks/a/2", Some(""))]).asked(1, lock("2"), Reply::GaveUp);
-        let judged = |story: CoordinationStory, end| {
+        let violations = |story: CoordinationStory, end| {
             check(&story.asked(end, Ask::Txn(Vec::new(), Vec::new()), Reply::Listed(true, 3, Vec::new())).record).len()
         };
         let during = |fault: &str| {
@@ -130,9 +130,9 @@ mod tests {
             });
             story
         };
-        assert_eq!([judged(gave_up(), 2), judged(gave_up(), 4)], [0, 1]);
-        assert_eq!(judged(gave_up().changed(2, 4, &[("_locks/a/2", None)]), 4), 0);
-        assert_eq!([judged(during("alone"), 6), judged(during("alone"), 8)], [0, 1]);
-        assert_eq!(judged(during("Pause and Kill"), 8), 0);
+        assert_eq!([violations(gave_up(), 2), violations(gave_up(), 4)], [0, 1]);
+        assert_eq!(violations(gave_up().changed(2, 4, &[("_locks/a/2", None)]), 4), 0);
+        assert_eq!([violations(during("alone"), 6), violations(during("alone"), 8)], [0, 1]);
+        assert_eq!(violations(during("Pause and Kill"), 8), 0);
     }
 }

@@ -1,5 +1,5 @@
 //! The writes and linearizable reads of every key must fit into one order that respects real time: Herlihy and Wing,
-//! "Linearizability: a correctness condition for concurrent objects" (1990), section 2. Each key is judged separately
+//! "Linearizability: a correctness condition for concurrent objects" (1990), section 2. Each key is checked separately
 //! (locality, section 3.1 there).
 //!
 //! The state of a key consists of its last write and the revision. An unanswered write may have happened at any time

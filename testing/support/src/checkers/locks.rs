@@ -47,12 +47,16 @@ mod tests {
     #[test]
     fn two_holders_and_falling_tokens_are_found() {
         let first = || locked(CoordinationStory::default(), 0, 5);
-        let judged = |story: CoordinationStory| check(&story.record).len();
-        assert_eq!(judged(locked(first(), 2, 6)), 0, "the lease may have ended");
-        assert_eq!(judged(locked(first().asked(1, Ask::Unlock(5), Reply::Done), 1, 6)), 0);
-        assert_eq!(judged(locked(first(), 1, 6)), 1, "two holders");
-        assert_eq!(judged(locked(first().asked(1, Ask::Renew("5".parse().unwrap()), Reply::Done), 2, 6)), 1, "renewed");
-        assert_eq!(judged(locked(first(), 2, 4)), 1, "a lower token");
-        assert_eq!(judged(first().changed(1, 7, &[(FENCED, Some("6"))]).changed(1, 8, &[(FENCED, Some("5"))])), 1);
+        let violations = |story: CoordinationStory| check(&story.record).len();
+        assert_eq!(violations(locked(first(), 2, 6)), 0, "the lease may have ended");
+        assert_eq!(violations(locked(first().asked(1, Ask::Unlock(5), Reply::Done), 1, 6)), 0);
+        assert_eq!(violations(locked(first(), 1, 6)), 1, "two holders");
+        assert_eq!(
+            violations(locked(first().asked(1, Ask::Renew("5".parse().unwrap()), Reply::Done), 2, 6)),
+            1,
+            "renewed"
+        );
+        assert_eq!(violations(locked(first(), 2, 4)), 1, "a lower token");
+        assert_eq!(violations(first().changed(1, 7, &[(FENCED, Some("6"))]).changed(1, 8, &[(FENCED, Some("5"))])), 1);
     }
 }

@@ -108,19 +108,23 @@ mod tests {
 
     #[test]
     fn each_defect_of_a_write_is_found() {
-        let judged = |ask, reply, changes| {
+        let violations = |ask, reply, changes| {
             check(&CoordinationStory::default().asked(1, ask, reply).changed(1, 2, changes).record).len()
         };
         let acked = || listed(true, 2, &[]);
         let unknown = || Reply::Unknown(String::new());
         assert_eq!(
-            [judged(txn(0), acked(), BOTH), judged(txn(0), unknown(), BOTH), judged(txn(0), unknown(), &[])],
+            [
+                violations(txn(0), acked(), BOTH),
+                violations(txn(0), unknown(), BOTH),
+                violations(txn(0), unknown(), &[])
+            ],
             [0; 3]
         );
-        assert_ne!(judged(txn(0), acked(), &BOTH[..1]), 0, "applied in part");
-        assert_ne!(judged(txn(0), acked(), &[]), 0, "lost");
-        assert_ne!(judged(txn(7), unknown(), BOTH), 0, "its condition did not hold");
-        assert_ne!(judged(txn(0), Reply::Failed(String::new()), BOTH), 0, "refused and applied");
+        assert_ne!(violations(txn(0), acked(), &BOTH[..1]), 0, "applied in part");
+        assert_ne!(violations(txn(0), acked(), &[]), 0, "lost");
+        assert_ne!(violations(txn(7), unknown(), BOTH), 0, "its condition did not hold");
+        assert_ne!(violations(txn(0), Reply::Failed(String::new()), BOTH), 0, "refused and applied");
         let always = Ask::Txn(Vec::new(), vec![("_t/0".into(), Some("a".into()))]);
         let twice = CoordinationStory::default().asked(1, always, unknown()).changed(1, 2, &BOTH[..1]).changed(
             1,
@@ -133,15 +137,19 @@ mod tests {
     #[test]
     fn each_defect_of_a_read_is_found() {
         let written = CoordinationStory::default().asked(1, txn(0), listed(true, 2, &[])).changed(1, 2, BOTH);
-        let judged = |ask, reply| check(&written.clone().asked(2, ask, reply).record).len();
+        let violations = |ask, reply| check(&written.clone().asked(2, ask, reply).record).len();
         let read = |expected| Ask::Txn(vec![("_t/0".into(), expected)], Vec::new());
         assert_eq!(
-            [judged(read(2), listed(true, 2, &["_t/0", "_t/2"])), judged(Ask::ListAt(1), listed(true, 1, &[]))],
+            [violations(read(2), listed(true, 2, &["_t/0", "_t/2"])), violations(Ask::ListAt(1), listed(true, 1, &[]))],
             [0; 2]
         );
-        assert_eq!(judged(read(2), listed(true, 2, &["_t/0"])), 1, "half a transaction");
-        assert_eq!(judged(read(2), listed(false, 2, &["_t/0", "_t/2"])), 1, "the wrong branch");
-        assert_eq!(judged(read(0), listed(true, 1, &[])), 1, "stale");
-        assert_eq!(judged(Ask::ListAt(1), listed(true, 1, &["_t/0", "_t/2"])), 1, "the present in place of the past");
+        assert_eq!(violations(read(2), listed(true, 2, &["_t/0"])), 1, "half a transaction");
+        assert_eq!(violations(read(2), listed(false, 2, &["_t/0", "_t/2"])), 1, "the wrong branch");
+        assert_eq!(violations(read(0), listed(true, 1, &[])), 1, "stale");
+        assert_eq!(
+            violations(Ask::ListAt(1), listed(true, 1, &["_t/0", "_t/2"])),
+            1,
+            "the present in place of the past"
+        );
     }
 }
