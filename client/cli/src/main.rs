@@ -134,7 +134,7 @@ fn key() -> impl TypedValueParser<Value = Key> {
 }
 
 fn main() -> ExitCode {
-    if let Some(status) = manual::write_if_asked(Cli::command) {
+    if let Some(status) = manual::write_if_asked(Cli::command).or_else(child::Watchdog::run_if_asked) {
         return status;
     }
     let cli: Cli = flags::parse();

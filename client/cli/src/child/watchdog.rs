@@ -5,38 +5,50 @@
 //! ```
 //!
 //! The kernel closes the pipe however this program ends. The watchdog is a shell and not a second `muster`, so that it
-//! survives `killall -9 muster`.
+//! survives `killall -9 muster`. Only where no shell exists, as in the images, a second `muster` takes its place.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 /// The first line of input is the id of the child. A second line dismisses the watchdog.
 const SCRIPT: &str = r#"read child && ! read dismissed && kill "$child""#;
 
+/// The hidden flag that makes this program do what [`SCRIPT`] does.
+const FLAG: &str = "--watchdog";
+
 /// Sends SIGTERM to a child when this value is dropped, or when this program ends.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    shell: Option<Child>,
+    process: Option<Child>,
 }
 
 impl Watchdog {
-    /// Starts the shell. Call this before the child starts, so that the child can be guarded at once.
+    /// Starts the watchdog. Call this before the child starts, so that the child can be guarded at once.
     pub(crate) fn start() -> Self {
-        let shell = Command::new("/bin/sh")
-            .args(["-c", SCRIPT])
-            // TMOUT would make `read` give up.
-            .env_clear()
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            // Signals for this program's group, such as ctrl-C, must not end the watchdog.
-            .process_group(0)
-            .spawn();
-        if let Err(error) = &shell {
-            log::warn!("if this program is killed, its child will keep running: /bin/sh cannot be started: {error}");
+        let shell = spawn(Command::new("/bin/sh").args(["-c", SCRIPT]));
+        let process = shell.or_else(|_| spawn(Command::new(std::env::current_exe()?).arg(FLAG)));
+        if let Err(error) = &process {
+            log::warn!("if this program is killed, its child will keep running: no watchdog can be started: {error}");
         }
-        Self { shell: shell.ok() }
+        Self { process: process.ok() }
+    }
+
+    /// Acts as the watchdog if this program was started as one, and then returns its exit status.
+    pub(crate) fn run_if_asked() -> Option<ExitCode> {
+        if std::env::args_os().nth(1)? != FLAG {
+            return None;
+        }
+        let mut lines = io::stdin().lines().map_while(Result::ok);
+        let id = lines.next().and_then(|line| line.parse::<i32>().ok());
+        let is_dismissed = lines.next().is_some();
+        if !is_dismissed && let Some(child) = id.filter(|id| *id > 0).and_then(Pid::from_raw) {
+            // The child may have ended already.
+            let _: Result<_, _> = kill_process(child, Signal::TERM);
+        }
+        Some(ExitCode::SUCCESS)
     }
 
     /// Names the child.
@@ -51,16 +63,16 @@ impl Watchdog {
     }
 
     fn send(&mut self, line: &str) {
-        if let Some(pipe) = self.shell.as_mut().and_then(|shell| shell.stdin.as_mut()) {
-            // The write fails only if the shell was killed.
+        if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
+            // The write fails only if the watchdog was killed.
             let _: Result<_, _> = pipe.write_all(line.as_bytes());
         }
     }
 
     fn close(&mut self) {
-        if let Some(mut shell) = self.shell.take() {
-            // `wait` first closes the pipe, so the shell ends at once.
-            let _: Result<_, _> = shell.wait();
+        if let Some(mut process) = self.process.take() {
+            // `wait` first closes the pipe, so the watchdog ends at once.
+            let _: Result<_, _> = process.wait();
         }
     }
 }
@@ -71,11 +83,21 @@ impl Drop for Watchdog {
     }
 }
 
+fn spawn(command: &mut Command) -> io::Result<Child> {
+    command
+        // TMOUT would make `read` give up.
+        .env_clear()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        // Signals for this program's group, such as ctrl-C, must not end the watchdog.
+        .process_group(0)
+        .spawn()
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
-
-    use rustix::process::Signal;
 
     use super::*;
 
