@@ -25,7 +25,7 @@ use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Commit, Refusal};
-use crate::model::{ClusterOperation, ClusterVersion, Command, Outcome, Write};
+use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
 
@@ -255,7 +255,12 @@ async fn submit<P>(
 
 /// Prepends the commands that a new, restored or old state needs before any write of this release. Returns their
 /// number. If this node's state is behind, it repeats a command, which has no effect.
-fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> usize {
+fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> Result<usize, Refusal> {
+    if context.view.why_writes_are_blocked().is_some() {
+        // An outdated replica has appeared while the writes waited. Their next attempt reports it to the client.
+        let needs_upgrade = writes.iter().any(|write| matches!(write.envelope, Envelope::Authored(_)));
+        return if needs_upgrade { Err(Refusal::NotLeader(None)) } else { Ok(0) };
+    }
     let mut upgrades = Vec::new();
     if context.progress.borrow().history.is_none() {
         upgrades.push(ClusterOperation::BeginHistory);
@@ -263,12 +268,9 @@ fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> usize {
     if context.view.version() < ClusterVersion::OLDEST {
         upgrades.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
     }
-    if upgrades.is_empty() || context.view.why_no_upgrade().is_some() {
-        return 0;
-    }
     let count = upgrades.len();
     writes.splice(..0, upgrades.into_iter().map(Write::from));
-    count
+    Ok(count)
 }
 
 async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
@@ -281,7 +283,7 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
         return Err(Refusal::NoMajority);
     }
     let applied = context.progress.borrow().stamp_ms;
-    let upgrades = prepend_upgrades(context, &mut writes);
+    let upgrades = prepend_upgrades(context, &mut writes)?;
     let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, world::wall_clock());
     match view.raft.client_write(Batch::new(stamp_ms, writes)).await {
         Ok(response) => Ok(response.data.outcomes.into_iter().skip(upgrades).collect()),
@@ -303,7 +305,7 @@ async fn forward(
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
     // A leader of release 3.4 adds no upgrades while it has no card of some replica.
-    let upgrades = prepend_upgrades(context, &mut writes);
+    let upgrades = prepend_upgrades(context, &mut writes)?;
     let left = deadline.saturating_duration_since(Instant::now());
     let answer = tokio::select! {
         answer = context.calls.call(leader, Call::Write(writes), left) => answer,
@@ -444,7 +446,7 @@ mod tests {
         node.change_member(id(2), |member| member.card.version = ClusterVersion(0));
         put().await.unwrap();
         assert_eq!(node.view.version(), ClusterVersion(0));
-        assert!(node.view.why_no_upgrade().unwrap().ends_with("upgrade it to 3.4 first"));
+        assert!(node.view.why_writes_are_blocked().unwrap().ends_with("upgrade it to 3.4 first"));
 
         node.change_member(id(2), |member| member.state = MemberState::Left);
         assert_eq!(put().await.unwrap(), [Outcome::Put { revision: 2, created: false }]);

@@ -159,7 +159,7 @@ impl Requests {
 
     /// The name of a member that may be removed.
     fn may_remove(&self, id: Uuid, wants_live: bool) -> Result<String, AdminRefusal> {
-        if let Some(why) = self.view.why_no_upgrade() {
+        if let Some(why) = self.view.why_writes_are_blocked() {
             return Err(AdminRefusal::Conflict(why));
         }
         let roster = self.view.roster();

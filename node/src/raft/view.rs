@@ -374,7 +374,7 @@ impl ClusterView {
 
     /// Why this node must not raise the version to [`ClusterVersion::OLDEST`], and therefore cannot write. A leader of
     /// release 3.4 would send the entries to a replica that cannot read them. A replica that is down is no obstacle.
-    pub(crate) fn why_no_upgrade(&self) -> Option<String> {
+    pub(crate) fn why_writes_are_blocked(&self) -> Option<String> {
         if self.version() >= ClusterVersion::OLDEST {
             return None;
         }
@@ -430,7 +430,7 @@ impl ClusterView {
             return "this node has no cluster yet: it waits for one to be founded, or for a leader to admit it"
                 .to_owned();
         }
-        if let Some(why) = self.why_no_upgrade() {
+        if let Some(why) = self.why_writes_are_blocked() {
             return why;
         }
         if !self.may_vote() {

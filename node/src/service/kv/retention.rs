@@ -67,7 +67,7 @@ pub(super) async fn run(
         let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
             _ if !view.leads() => None,
-            None => view.why_no_upgrade().is_none().then(|| ClusterOperation::BeginHistory.into()),
+            None => view.why_writes_are_blocked().is_none().then(|| ClusterOperation::BeginHistory.into()),
             Some(history) => {
                 by_age.filter(|floor| *floor > history.floor).map(|floor| Operation::Compact(floor).into())
             }

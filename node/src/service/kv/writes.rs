@@ -161,7 +161,7 @@ impl Keyspace {
                     false => WriteError::NoLeader(self.view.why_unanswered()),
                 });
             }
-            if let Some(why) = self.view.why_no_upgrade() {
+            if let Some(why) = self.view.why_writes_are_blocked() {
                 return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
             }
             let leader = leadership.borrow_and_update().leader;
