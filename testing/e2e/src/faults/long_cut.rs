@@ -33,8 +33,6 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let before = received(world);
         let ways = ["cut off", "asleep", "stopped", "slow"];
         let way = ways[world.chance.random_range(0..ways.len())];
-        // Version 2.3.0 keeps its log for half a minute for a follower that does not answer.
-        let way = if world.earlier.is_empty() { way } else { "stopped" };
         match way {
             "cut off" => world.net.cut(victim),
             "asleep" => world.cluster.nodes[victim].process.pause(),
@@ -45,10 +43,9 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let mut ballast = Ballast::default();
         let others = world.others(&[victim]);
         let through = world.one_of(&others);
-        // Earlier releases do not report their log indices. For them, the snapshot is the only evidence.
-        let tell: Vec<usize> = others.iter().copied().filter(|node| !world.earlier.contains(node)).collect();
-        let left = until(SOON, async || index(world, &tell, "last_log").await).await.map_or(u64::MAX, |(_, last)| last);
-        let gone = async |world: &World| index(world, &tell, "purged").await.is_some_and(|(least, _)| least > left);
+        let left =
+            until(SOON, async || index(world, &others, "last_log").await).await.map_or(u64::MAX, |(_, last)| last);
+        let gone = async |world: &World| index(world, &others, "purged").await.is_some_and(|(least, _)| least > left);
         while ballast.bytes < ENOUGH || since.elapsed() < MIN_CUT.max(hold) || !gone(world).await {
             if since.elapsed() > WITHIN {
                 break;

@@ -105,8 +105,6 @@ pub enum Needs {
     Clocks,
     /// Nodes that started with an earlier release.
     Earlier,
-    /// The ring keyspace, which earlier releases lack.
-    Ring,
 }
 
 /// The environment, which determines the possible faults.
@@ -143,10 +141,6 @@ const fn fault(name: &'static str, nodes: usize, inject: Inject) -> Fault {
 
 const fn on_disk(name: &'static str, nodes: usize, inject: Inject) -> Fault {
     Fault { needs: Needs::Disks, ..fault(name, nodes, inject) }
-}
-
-const fn of_ring(name: &'static str, inject: Inject) -> Fault {
-    Fault { needs: Needs::Ring, ..fault(name, 3, inject) }
 }
 
 const fn by_clock(name: &'static str, inject: Inject) -> Fault {
@@ -197,11 +191,11 @@ pub const FAULTS: [Fault; 64] = [
     fault("interrupted-change", 3, interrupted_change::inject),
     fault("growth-under-cut", 3, growth_under_cut::inject),
     fault("replaced-under-cut", 5, replaced_under_cut::inject),
-    of_ring("both-sides", both_sides::inject),
-    of_ring("delete-in-repair", delete_in_repair::inject),
-    of_ring("death-in-fill", death_in_fill::inject),
-    of_ring("replaced-owner", former_owner::inject_replaced),
-    of_ring("removed-owner", former_owner::inject_removed),
+    fault("both-sides", 3, both_sides::inject),
+    fault("delete-in-repair", 3, delete_in_repair::inject),
+    fault("death-in-fill", 3, death_in_fill::inject),
+    fault("replaced-owner", 3, former_owner::inject_replaced),
+    fault("removed-owner", 3, former_owner::inject_removed),
     Fault { needs: Needs::Earlier, ..fault("upgrade", 1, upgrade::inject) },
     on_disk("unsynced-lost", 1, unsynced_lost::inject),
     on_disk("torn-writes", 1, torn_writes::inject),
@@ -233,8 +227,7 @@ impl Context {
             Needs::Disks if !self.disks => Some("simulated disks (--disks)".to_owned()),
             Needs::Clocks if !self.clocks => Some("simulated clocks".to_owned()),
             Needs::Earlier if !self.earlier => Some("the programs of an earlier release (--from)".to_owned()),
-            Needs::Ring if self.earlier => Some("the current release on all nodes (no --from)".to_owned()),
-            Needs::Nodes | Needs::Registry | Needs::Disks | Needs::Clocks | Needs::Earlier | Needs::Ring => None,
+            Needs::Nodes | Needs::Registry | Needs::Disks | Needs::Clocks | Needs::Earlier => None,
         }
     }
 }

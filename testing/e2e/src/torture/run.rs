@@ -180,10 +180,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
             Ok(standings) => recorder.so_far().standings = standings,
             Err(what) => violations.push(Violation { checker: "replicas", what }),
         }
-        // Earlier releases do not know the ring.
-        if world.earlier.is_empty()
-            && let Err(what) = surviving(read_all(&mut world)).await
-        {
+        if let Err(what) = surviving(read_all(&mut world)).await {
             violations.push(Violation { checker: "equal", what });
         }
     }
@@ -296,10 +293,9 @@ fn clock(at: u64) -> String {
     format!("{:>8.3}", at as f64 / 1e6)
 }
 
-/// Whether clients use transactions, leases, locks and watches. Earlier releases have none, and the controls are for the
-/// other checkers.
+/// Whether clients use transactions, leases, locks and watches. The controls are for the other checkers.
 fn coordinates(plan: &Plan) -> bool {
-    plan.from.is_none() && plan.control.is_none()
+    plan.control.is_none()
 }
 
 fn door(world: &World, library: Option<Client>) -> HttpDoor {
