@@ -14,7 +14,7 @@ pub mod operation;
 pub mod reading;
 pub mod session;
 pub mod settings;
-pub mod txn;
+pub mod transaction;
 pub mod users;
 mod version;
 
@@ -27,5 +27,5 @@ pub use keys::Keys;
 pub use muster_api::lease::LeaseId;
 pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
-pub use txn::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
+pub use transaction::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
 pub use version::ClusterVersion;

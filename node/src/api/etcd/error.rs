@@ -4,7 +4,7 @@ use muster_etcd_wire::{Code, Status};
 
 use crate::api::admission::Overloaded;
 use crate::api::gate::Denial;
-use crate::model::txn::TxnError;
+use crate::model::transaction::TxnError;
 use crate::model::users::UserError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
