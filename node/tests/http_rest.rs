@@ -142,12 +142,12 @@ fn members_and_leadership_are_changed_with_care() {
     let node = Node::start(&[]);
     let members: Members = serde_json::from_slice(&node.get("/cluster/members").body).unwrap();
     let own = members.local;
-    let stranger = uuid::Uuid::new_v4();
+    let outsider = uuid::Uuid::new_v4();
     for (target, body, status) in [
         (format!("/cluster/members/{own}/leave"), "", 409),
         (format!("/cluster/members/{own}/remove"), "{}", 409),
-        (format!("/cluster/members/{stranger}/leave"), "{}", 404),
-        (format!("/cluster/members/{stranger}/remove"), "{}", 404),
+        (format!("/cluster/members/{outsider}/leave"), "{}", 404),
+        (format!("/cluster/members/{outsider}/remove"), "{}", 404),
         ("/cluster/members/n1/remove".to_owned(), "{}", 400),
         (format!("/cluster/members/{own}/forget"), "{}", 404),
         ("/cluster/leader/transfer".to_owned(), "{}", 409),

@@ -48,9 +48,9 @@ async fn members_accept_only_others_with_the_same_key() {
     let other = Plan { keys: Keyring::sealed(key(2)), ..Plan::new(4) }.seeds([to]).start().await;
     let refused = |metrics: &Metrics| metrics.streams_unsealed > 2 && metrics.streams_unknown_key > 2;
     nodes[0].counts("repeated refusals", refused).await;
-    for stranger in [&open, &other] {
-        assert_eq!(stranger.cluster.view().members.len(), 1, "{:?}", stranger.cluster.view());
-        let closed = stranger.cluster.open_stream(to, 16).await;
+    for outsider in [&open, &other] {
+        assert_eq!(outsider.cluster.view().members.len(), 1, "{:?}", outsider.cluster.view());
+        let closed = outsider.cluster.open_stream(to, 16).await;
         assert!(matches!(closed, Err(OpenError::Closed { .. })), "{closed:?}");
     }
     for node in &nodes {

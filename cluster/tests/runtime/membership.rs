@@ -105,9 +105,9 @@ async fn metadata_broadcasts_and_messages_arrive() {
     });
     assert_eq!(heard.await, (id, Bytes::from("to one")));
 
-    let stranger = Uuid::from_u128(77);
-    let refused = nodes[2].cluster.send_to(stranger, "x").await;
-    assert_eq!(refused, Err(RequestError::Refused(Refused::UnknownMember(stranger))));
+    let outsider = Uuid::from_u128(77);
+    let refused = nodes[2].cluster.send_to(outsider, "x").await;
+    assert_eq!(refused, Err(RequestError::Refused(Refused::UnknownMember(outsider))));
     let refused = nodes[2].cluster.broadcast(vec![0; MAX_MESSAGE + 1]).await;
     assert!(matches!(refused, Err(RequestError::Refused(Refused::TooLarge { .. }))), "{refused:?}");
 }

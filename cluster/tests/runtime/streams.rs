@@ -49,14 +49,14 @@ async fn every_failure_to_open_a_stream_has_its_own_error() {
     let nodes = start_all(2).await;
     let cluster = &nodes[0].cluster;
     let other = nodes[1].cluster.local_address();
-    let stranger = Uuid::from_u128(99);
+    let outsider = Uuid::from_u128(99);
 
     assert!(matches!(cluster.open_stream(other, 15).await, Err(OpenError::ReservedKind(15))));
-    assert!(matches!(cluster.open_stream(stranger, 16).await, Err(OpenError::UnknownMember(id)) if id == stranger));
+    assert!(matches!(cluster.open_stream(outsider, 16).await, Err(OpenError::UnknownMember(id)) if id == outsider));
 
-    let wrong = cluster.open_stream(Peer::Member { id: stranger, address: other }, 16).await;
+    let wrong = cluster.open_stream(Peer::Member { id: outsider, address: other }, 16).await;
     let Err(OpenError::WrongMember { expected, answered, .. }) = wrong else { panic!("{wrong:?}") };
-    assert_eq!((expected, answered), (stranger, nodes[1].id()));
+    assert_eq!((expected, answered), (outsider, nodes[1].id()));
 
     let unused = TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("an address");
     let gone = cluster.open_stream(unused, 16).await;

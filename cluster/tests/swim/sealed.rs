@@ -121,12 +121,12 @@ fn encrypted_packets_are_unreadable_and_repeatable() {
 #[test]
 fn members_without_the_key_are_excluded() {
     let mut net = cluster(3, &Keyring::sealed(key(1)), 2);
-    let strangers = [add(&mut net, &Keyring::default()), add(&mut net, &Keyring::sealed(key(2)))];
+    let outsiders = [add(&mut net, &Keyring::default()), add(&mut net, &Keyring::sealed(key(2)))];
     net.run(Duration::from_secs(20));
     for host in 0..3 {
         assert_eq!(state(&net, host).add_set.len(), 3);
     }
-    for host in strangers {
+    for host in outsiders {
         assert_eq!(state(&net, host).add_set.len(), 1);
     }
     assert_eq!(failures(&net), 0);

@@ -13,7 +13,6 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use muster_api::quantity::{Size, Span};
-use muster_client::http::Credentials;
 use muster_common::flags::count;
 use muster_listener::TlsFlags;
 use uuid::Uuid;
@@ -247,12 +246,6 @@ impl Flags {
         let peer = self.peer.ip();
         let shares_network = http.is_unspecified() || http == peer || (peer.is_unspecified() && !http.is_loopback());
         shares_network.then(|| format!("{name}:{port}"))
-    }
-
-    /// The credentials for the registries.
-    pub fn credentials(&self) -> Credentials {
-        let identity = self.tls.tls_cert.clone().zip(self.tls.tls_key.clone());
-        Credentials { ca: self.registry_ca.clone(), identity, login: None, registry_token: self.registry_token.clone() }
     }
 
     /// Why flags cannot work together, if they cannot.

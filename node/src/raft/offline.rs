@@ -29,7 +29,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 /// The contents of the disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct DiskContents {
     /// The voters, by id, with their names from when they joined.
     pub voters: BTreeMap<Uuid, String>,
     /// The learners.
@@ -71,7 +71,7 @@ pub struct Continuation {
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn look(storage: &Storage) -> io::Result<Found> {
+pub fn look(storage: &Storage) -> io::Result<DiskContents> {
     let progress = *storage.state().progress().borrow();
     let membership = storage.state().membership().map_err(io::Error::other)?;
     let membership = membership.map(|bytes| postcard::from_bytes::<StoredMembership>(&bytes).map_err(invalid));
@@ -107,7 +107,7 @@ pub fn look(storage: &Storage) -> io::Result<Found> {
     let name =
         |id: NodeId| (Uuid::from(id), membership.get_node(&id).map(|node| node.name.clone()).unwrap_or_default());
     let vote = storage.log().vote().map(|vote| postcard::from_bytes::<Vote>(&vote).map_err(invalid)).transpose()?;
-    Ok(Found {
+    Ok(DiskContents {
         voters: membership.voter_ids().map(name).collect(),
         learners: membership.learner_ids().map(name).collect(),
         term: vote.map_or(0, |vote| vote.leader_id.term),

@@ -20,6 +20,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use log::{error, info, warn};
+use muster_client::http::Credentials;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::KeyFile;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
@@ -233,7 +234,13 @@ fn discover(
         return Ok(None);
     }
     let registration = data.registration(flags, http_at, peer_at);
-    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &flags.credentials(), registration);
+    let credentials = Credentials {
+        ca: flags.registry_ca.clone(),
+        identity: flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()),
+        login: None,
+        registry_token: flags.registry_token.clone(),
+    };
+    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &credentials, registration);
     discovery.map(Some).map_err(|error| StartError::Flag(error.to_string()))
 }
 

@@ -67,7 +67,7 @@ pub(super) async fn found(
         return Err(Refusal::bad_request("the nil UUID is not a valid id"));
     }
     let founding = wanted.clone();
-    let new = aside(move || registry.found(&name, founding)).await??;
+    let new = run_blocking(move || registry.found(&name, founding)).await??;
     let status = if new { StatusCode::CREATED } else { StatusCode::OK };
     Ok(HttpResponse::build(status).json(wanted))
 }
@@ -99,11 +99,11 @@ pub(super) async fn forget(
     only: web::Query<Only>,
 ) -> Result<web::Json<Forgotten>, Refusal> {
     let name = cluster_name(&request)?;
-    let existed = aside(move || registry.forget(&name, only.cluster_id)).await??;
+    let existed = run_blocking(move || registry.forget(&name, only.cluster_id)).await??;
     Ok(web::Json(Forgotten { existed }))
 }
 
 /// Runs a call that syncs the disk on a thread that serves no other call.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
     web::block(work).await.map_err(|_| Refusal::abandoned())
 }

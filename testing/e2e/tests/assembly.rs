@@ -203,10 +203,10 @@ async fn clusters_of_different_names_never_mix() {
     http.get(cluster.nodes[2].url("/kv/side?consistency=linearizable")).expect(404).await;
     // Clusters must stay separate even if a node knows a peer of the other one.
     let peer = cluster.nodes[0].peer().to_string();
-    let stranger = cluster.add(&["--cluster", "right", "--join", &peer]);
-    cluster.nodes[stranger].start().await;
+    let outsider = cluster.add(&["--cluster", "right", "--join", &peer]);
+    cluster.nodes[outsider].start().await;
     let right: BTreeSet<String> = ["n3", "n4", "n5"].map(str::to_owned).into_iter().collect();
-    for node in [2, 3, stranger] {
+    for node in [2, 3, outsider] {
         eventually("the new node is in its own cluster", SOON, async || {
             let members = cluster.nodes[node].members(&http).await?;
             let names: BTreeSet<String> = members.members.into_iter().map(|member| member.name).collect();

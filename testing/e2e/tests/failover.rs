@@ -163,8 +163,8 @@ async fn a_transfer_of_the_leadership_fails_no_write() {
         }
         plain.more_acks(50, SOON).await;
     }
-    let stranger = json!({"to": uuid::Uuid::new_v4()});
-    let refused = cluster.http.post(cluster.nodes[0].url("/cluster/leader/transfer"), &stranger).send().await.unwrap();
+    let outsider = json!({"to": uuid::Uuid::new_v4()});
+    let refused = cluster.http.post(cluster.nodes[0].url("/cluster/leader/transfer"), &outsider).send().await.unwrap();
     assert!(matches!(refused.status, 404 | 409), "{} {}", refused.status, refused.text());
     let plain = plain.stop().await;
     figure("transfer of the leadership, the call", &summary(&took).2);

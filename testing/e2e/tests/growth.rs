@@ -145,28 +145,28 @@ async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
     let other = (leader + 2) % 3;
     let dead_id = cluster.nodes[dead].id(&cluster.http).await;
     // Another cluster with the same name and its own data.
-    let mut strangers = Plan::new(1).without_registry().lay();
-    strangers.nodes[0].start().await;
-    strangers.usable().await;
-    strangers.http.put(strangers.nodes[0].url("/kv/theirs"), "1").ok().await;
-    assert!(strangers.nodes[0].stop().await.success());
+    let mut outsiders = Plan::new(1).without_registry().lay();
+    outsiders.nodes[0].start().await;
+    outsiders.usable().await;
+    outsiders.http.put(outsiders.nodes[0].url("/kv/theirs"), "1").ok().await;
+    assert!(outsiders.nodes[0].stop().await.success());
     // Its node gets the address and the ports of a dead member of the first cluster, and uses the same registry.
     let http = cluster.nodes[dead].http();
     let peer = cluster.nodes[dead].peer();
     cluster.nodes[dead].kill();
-    let args = strangers.nodes[0].process.args_mut();
+    let args = outsiders.nodes[0].process.args_mut();
     for (flag, at) in [("--http", http), ("--peer", peer)] {
         let value = args.iter().position(|arg| arg == flag).unwrap() + 1;
         args[value] = at.to_string();
     }
     args.extend(["-ra".to_owned(), cluster.registry.url()]);
-    strangers.nodes[0].start().await;
-    strangers.usable().await;
-    let theirs = strangers.status(0).await.cluster_id;
+    outsiders.nodes[0].start().await;
+    outsiders.usable().await;
+    let theirs = outsiders.status(0).await.cluster_id;
     assert_ne!(theirs, id);
     let load = Load::plain(&cluster.http, &[cluster.endpoint(leader), cluster.endpoint(other)], "load", 2);
     eventually("both clusters report each other", SOON, async || {
-        for (cluster, node) in [(&cluster, leader), (&strangers, 0)] {
+        for (cluster, node) in [(&cluster, leader), (&outsiders, 0)] {
             let ready = cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok()?.text();
             if !(ready.contains("more than one cluster") || ready.contains("another cluster")) {
                 return None;
@@ -193,9 +193,9 @@ async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
     })
     .await;
     assert!(cluster.everything(leader, "theirs").await.is_empty());
-    assert_eq!(strangers.everything(0, "").await.keys().filter(|key| key.starts_with("load/")).count(), 0);
-    assert_eq!(strangers.everything(0, "theirs").await.len(), 1);
-    assert_eq!((cluster.status(dead).await.cluster_id, strangers.status(0).await.cluster_id), (id, theirs));
+    assert_eq!(outsiders.everything(0, "").await.keys().filter(|key| key.starts_with("load/")).count(), 0);
+    assert_eq!(outsiders.everything(0, "theirs").await.len(), 1);
+    assert_eq!((cluster.status(dead).await.cluster_id, outsiders.status(0).await.cluster_id), (id, theirs));
 }
 
 #[tokio::test(flavor = "multi_thread")]

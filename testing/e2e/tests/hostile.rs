@@ -316,7 +316,7 @@ fn knock(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs many open files"]
-async fn strangers_at_the_peer_port_do_not_block_peers() {
+async fn outsiders_at_the_peer_port_do_not_block_peers() {
     open_files(4_000).expect("this test needs many open files");
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -349,9 +349,9 @@ async fn strangers_at_the_peer_port_do_not_block_peers() {
         sockets.extend(connect(to, 1, &said).await);
     }
     let times = works(&cluster.http, &cluster.endpoint(leader), 30).await;
-    figure("a write and a read of 20 kB while strangers knock at the peer port", &summary(&times).2);
+    figure("a write and a read of 20 kB while outsiders knock at the peer port", &summary(&times).2);
     let held = cluster.nodes[leader].process.resident_bytes();
-    figure("memory of a leader", &format!("{} before, {} with {} strangers", mib(at_rest), mib(held), sockets.len()));
+    figure("memory of a leader", &format!("{} before, {} with {} outsiders", mib(at_rest), mib(held), sockets.len()));
     assert!(held < at_rest + (256 << 20), "{}", mib(held));
     eventually("at most 1,024 connections from one address remain", SOON, async || {
         (files() < few + 1_200).then_some(())

@@ -1,4 +1,4 @@
-//! Encryption keys, with real processes. Strangers must learn nothing, and keys must be replaceable under load.
+//! Encryption keys, with real processes. Outsiders must learn nothing, and keys must be replaceable under load.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +80,7 @@ async fn keys(cluster: &Cluster, mine: &Path, args: &[&str]) -> Vec<(String, Vec
     said.as_array().unwrap().iter().map(|row| (row["name"].as_str().unwrap().to_owned(), names(row))).collect()
 }
 
-/// Sends bytes to a peer port as a stranger and returns the response until the node closes the connection.
+/// Sends bytes to a peer port as an outsider and returns the response until the node closes the connection.
 fn probe(cluster: &Cluster, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(cluster.nodes[0].peer()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -100,7 +100,7 @@ fn open_preface() -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_stranger_without_the_key_learns_nothing() {
+async fn an_outsider_without_the_key_learns_nothing() {
     let key = new_key().await;
     let (mut cluster, mine, taps) = cluster(&[&key]).await;
     for node in 0..3 {
@@ -116,17 +116,17 @@ async fn a_stranger_without_the_key_learns_nothing() {
     let other = write(&cluster.folder("keys-other"), &[&new_key().await]);
     let without = cluster.add(&["--join", &peer]);
     let wrong = cluster.add(&["--join", &peer, "--keys-file", other.to_str().unwrap()]);
-    for stranger in [without, wrong] {
-        cluster.nodes[stranger].start().await;
+    for outsider in [without, wrong] {
+        cluster.nodes[outsider].start().await;
     }
     let before = dropped(&cluster, 0).await;
-    eventually("both strangers are rejected repeatedly", SOON, async || {
+    eventually("both outsiders are rejected repeatedly", SOON, async || {
         let now = dropped(&cluster, 0).await;
         (["unsealed", "unknown_key"].iter().all(|reason| now[reason] > before[reason] + 3)).then_some(())
     })
     .await;
-    for stranger in [without, wrong] {
-        let members = cluster.nodes[stranger].members(&cluster.http).await.unwrap();
+    for outsider in [without, wrong] {
+        let members = cluster.nodes[outsider].members(&cluster.http).await.unwrap();
         assert_eq!(members.members.len(), 1, "{members:?}");
     }
     let members = cluster.nodes[1].members(&cluster.http).await.unwrap().members;

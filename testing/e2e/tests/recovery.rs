@@ -290,8 +290,8 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
 async fn an_encrypted_cluster_continues_with_the_same_keys() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
-    let [file, stranger] = ["keys", "other-keys"].map(|name| cluster.folder(name));
-    for file in [&file, &stranger] {
+    let [file, outsider] = ["keys", "other-keys"].map(|name| cluster.folder(name));
+    for file in [&file, &outsider] {
         std::fs::write(file, muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
         std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
@@ -323,7 +323,7 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
     cluster.settled().await;
     assert_eq!(cluster.same_everywhere("sealed/").await.len(), 20);
     // A node with other keys must not join the recovered cluster either.
-    let other = cluster.add(&["--keys-file", stranger.to_str().unwrap()]);
+    let other = cluster.add(&["--keys-file", outsider.to_str().unwrap()]);
     cluster.nodes[other].spawn();
     eventually("its packets are dropped and counted", SOON, async || {
         let dropped = cluster.nodes[survivor].dropped(&cluster.http, "unknown_key").await?;

@@ -237,7 +237,7 @@ async fn damaged_small_files() {
     }
 }
 
-/// An id with a changed digit is still a valid id. It would make the node a stranger, or the only member of an unknown
+/// An id with a changed digit is still a valid id. It would make the node an outsider, or the only member of an unknown
 /// cluster.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]

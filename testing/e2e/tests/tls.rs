@@ -45,7 +45,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         ("server", Some("ca")),
         ("root", Some("ca")),
         ("ann", Some("ca")),
-        ("stranger", Some("other")),
+        ("outsider", Some("other")),
     ] {
         certificate(dir.path(), name, signer, &ip);
     }
@@ -84,7 +84,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     assert!(muster(&["-e", &plain, "get", "k"]).await.exits(1).err.contains("needs TLS"));
     assert!(muster(&["-e", &url, "--ca", &ca, "get", "k"]).await.exits(1).err.contains("needs a client certificate"));
     assert!(muster(&["-e", &url, "--ca", &file("other.pem"), "get", "k"]).await.exits(5).err.contains("certificate"));
-    by("stranger", &["-e", &url, "--timeout", "1s", "get", "k"]).await.exits(5);
+    by("outsider", &["-e", &url, "--timeout", "1s", "get", "k"]).await.exits(5);
     assert!(etcdctl(&plain, &["get", "k"]).await.exits(1).err.contains("needs TLS"));
     let ann = Credentials {
         ca: Some(ca.clone().into()),

@@ -82,6 +82,7 @@ macro_rules! routes {
 routes! {
     |app, request, payload, part|
 
+    // For speed, `mod.rs` calls `kv::get` directly.
     Key "/kv/{key}" with slashes {
         GET | HEAD by User => kv::get(app, request, part),
         PUT | POST by User => kv::put(app, request, payload, part),

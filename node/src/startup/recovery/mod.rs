@@ -32,7 +32,7 @@ use uuid::Uuid;
 use crate::flags::Recover;
 use crate::members::identity::{Identity, IdentityError};
 use crate::members::set_aside;
-use crate::raft::offline::{self, Found};
+use crate::raft::offline::{self, DiskContents};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
 /// How long a connection to another member may take. A running machine accepts it at once.
@@ -99,7 +99,7 @@ struct Survivor {
     node: Uuid,
     cluster_id: Uuid,
     name: String,
-    found: Found,
+    found: DiskContents,
     /// The last known addresses of other members at which a program answers.
     reached: Vec<String>,
     /// The time since the last write to the log.

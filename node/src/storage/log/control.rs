@@ -61,12 +61,12 @@ pub(super) struct Control {
     vote_sequence: u64,
     marks_sequence: u64,
     /// The vote and the marks as read at the start, until [`Self::settle`].
-    found: Vec<Found>,
+    found: Vec<NewestSlot>,
 }
 
 /// The newer good slot of two.
 #[derive(Debug)]
-struct Found {
+struct NewestSlot {
     slot: u64,
     sequence: u64,
     content: Vec<u8>,
@@ -192,13 +192,13 @@ pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn newer(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<Found, OpenError> {
-    let mut best: Option<Found> = None;
+fn newer(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<NewestSlot, OpenError> {
+    let mut best: Option<NewestSlot> = None;
     for slot in slots {
         match parse(bytes.get((slot * SLOT) as usize..).unwrap_or_default(), slot) {
             Slot::Good(sequence, content) => {
                 if best.as_ref().is_none_or(|best| best.sequence < sequence) {
-                    best = Some(Found { slot, sequence, content });
+                    best = Some(NewestSlot { slot, sequence, content });
                 }
             }
             Slot::Newer(version) => return Err(OpenError::newer(path, version)),

@@ -3,7 +3,7 @@
 use super::super::Position;
 use super::control::{CONTENT, HEADER, Marks, Slot, encode, parse};
 use super::record::{self, Brand, Kind, RecordHeader};
-use super::segment::{Found, Header, checksum};
+use super::segment::{Header, SegmentStart, checksum};
 use super::{u32_at, u64_at};
 use crate::fuzz::same_again;
 use crate::raft::types::Payload;
@@ -56,9 +56,9 @@ pub(crate) fn segment_head(bytes: &[u8]) {
     bytes.resize(super::segment::HEADER, 0);
     let sum = checksum(&bytes);
     bytes[12..16].copy_from_slice(&sum.to_le_bytes());
-    if let Found::Header(header, _) = Header::parse(&bytes) {
+    if let SegmentStart::Header(header, _) = Header::parse(&bytes) {
         let (again, checksum) = header.encode();
-        assert_eq!(Header::parse(&again), Found::Header(header, checksum));
+        assert_eq!(Header::parse(&again), SegmentStart::Header(header, checksum));
     }
 }
 

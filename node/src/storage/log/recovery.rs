@@ -22,7 +22,7 @@ use super::control::Marks;
 use super::file::{LogFile, is_no_space};
 use super::index::Index;
 use super::record::{self, ALIGN, Brand, Kind};
-use super::segment::{self, Found, Header, START};
+use super::segment::{self, Header, START, SegmentStart};
 
 /// The content of the directory.
 #[derive(Debug)]
@@ -56,13 +56,13 @@ pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered,
             LogFile::open(&path).and_then(|file| Ok((file.length()?, file.read_at(0, segment::HEADER)?, file)));
         let (length, head, file) = opened.map_err(|error| OpenError::io("read", &path, error))?;
         match Header::parse(&head) {
-            Found::Header(header, checksum) if header.brand.generation >= marks.first_generation => {
+            SegmentStart::Header(header, checksum) if header.brand.generation >= marks.first_generation => {
                 live.push(Candidate { file: Arc::new(file), header, checksum });
             }
-            Found::Header(..) | Found::Blank if length == size => spares.push(Arc::new(file)),
-            Found::Header(..) | Found::Blank => misfits.push(path),
-            Found::Newer(version) => return Err(OpenError::newer(&path, version)),
-            Found::Damaged => return Err(OpenError::damaged(&path, 0, "the segment's header is damaged")),
+            SegmentStart::Header(..) | SegmentStart::Blank if length == size => spares.push(Arc::new(file)),
+            SegmentStart::Header(..) | SegmentStart::Blank => misfits.push(path),
+            SegmentStart::Newer(version) => return Err(OpenError::newer(&path, version)),
+            SegmentStart::Damaged => return Err(OpenError::damaged(&path, 0, "the segment's header is damaged")),
         }
     }
     live.sort_by_key(|candidate| candidate.header.brand.generation);

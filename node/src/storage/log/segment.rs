@@ -42,7 +42,7 @@ pub(super) struct Header {
 
 /// The start of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum SegmentStart {
     /// A header and its checksum.
     Header(Header, u32),
     /// Zeros: the segment was never used.
@@ -71,22 +71,22 @@ impl Header {
     }
 
     /// Parses the start of a file.
-    pub(super) fn parse(bytes: &[u8]) -> Found {
+    pub(super) fn parse(bytes: &[u8]) -> SegmentStart {
         if bytes.iter().take(HEADER).all(|&byte| byte == 0) {
-            return Found::Blank;
+            return SegmentStart::Blank;
         }
-        let Some(bytes) = bytes.get(..HEADER) else { return Found::Damaged };
+        let Some(bytes) = bytes.get(..HEADER) else { return SegmentStart::Damaged };
         let expected = u32_at(bytes, 12);
         if &bytes[..8] != MAGIC || checksum(bytes) != expected {
-            return Found::Damaged;
+            return SegmentStart::Damaged;
         }
         let salt = match u16::from_le_bytes([bytes[8], bytes[9]]) {
             UNSALTED => 0,
             VERSION => match u64_at(bytes, 44) {
                 salt if salt != 0 && salt >> SALT_BITS == 0 => salt,
-                _ => return Found::Damaged,
+                _ => return SegmentStart::Damaged,
             },
-            newer => return Found::Newer(newer),
+            newer => return SegmentStart::Newer(newer),
         };
         let header = Self {
             brand: Brand { generation: u64_at(bytes, 16), salt },
@@ -94,7 +94,7 @@ impl Header {
             previous_end: u64_at(bytes, 32),
             previous_checksum: u32_at(bytes, 40),
         };
-        Found::Header(header, expected)
+        SegmentStart::Header(header, expected)
     }
 }
 
@@ -120,15 +120,15 @@ mod tests {
             let header = Header { brand, size: 1 << 20, previous_end: 8192, previous_checksum: 17 };
             let (bytes, checksum) = header.encode();
             assert_eq!(bytes[8], version);
-            assert_eq!(Header::parse(&bytes), Found::Header(header, checksum));
+            assert_eq!(Header::parse(&bytes), SegmentStart::Header(header, checksum));
             for bit in 0..HEADER * 8 {
                 let mut flipped = bytes;
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(Header::parse(&flipped), Found::Damaged, "bit {bit}");
+                assert_eq!(Header::parse(&flipped), SegmentStart::Damaged, "bit {bit}");
             }
         }
-        assert_eq!(Header::parse(&[0; HEADER]), Found::Blank);
-        assert_eq!(Header::parse(&[]), Found::Blank);
+        assert_eq!(Header::parse(&[0; HEADER]), SegmentStart::Blank);
+        assert_eq!(Header::parse(&[]), SegmentStart::Blank);
     }
 
     #[test]
@@ -137,6 +137,6 @@ mod tests {
         bytes[8] = 9;
         let checksum = checksum(&bytes);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
-        assert_eq!(Header::parse(&bytes), Found::Newer(9));
+        assert_eq!(Header::parse(&bytes), SegmentStart::Newer(9));
     }
 }
