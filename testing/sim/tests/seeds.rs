@@ -72,6 +72,7 @@ fn runs_meet_the_faults_of_the_ring() {
 
 /// The second run has to share the processors, so it takes longer.
 #[test]
+#[ignore = "runs before a release"]
 fn a_seed_gives_the_same_run_on_a_busy_machine() {
     let traces = |seed| run(&Plan { seed, ..Plan::default() }).traces;
     let first = traces(8);
@@ -144,7 +145,7 @@ fn a_lost_write_to_one_owner_is_detected() {
 
 /// The two clusters never merge, so the run fails. The checkers must report the lost writes as well.
 #[test]
-fn a_failed_run_is_judged_as_well() {
+fn a_failed_run_is_checked_as_well() {
     let report = run(&Plan { seed: 1, control: Some(Control::WrongRecovery), ..Plan::default() });
     let checkers: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
     assert!(checkers.contains("run") && checkers.contains("order") && checkers.contains("durable"), "{checkers:?}");
