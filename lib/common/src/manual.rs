@@ -48,6 +48,9 @@ fn write(mut command: Command, dir: &Path) -> io::Result<()> {
         // The generator panics if it cannot write, so it writes to memory first.
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut command, &name, &mut script);
+        // For bash, clap_complete 4.6 spells a hyphen in the program's name in two ways, and then finds no subcommand.
+        let script =
+            String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
         let folder = dir.join(folder);
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(shell.file_name(&name)), script)?;
@@ -66,5 +69,16 @@ mod tests {
         for file in ["man/man1/probe.1", "man/man1/probe-launch.1", "zsh/site-functions/_probe"] {
             assert!(fs::read_to_string(dir.path().join(file)).unwrap().contains("launch"), "{file}");
         }
+    }
+
+    #[test]
+    fn bash_completes_a_program_with_a_hyphen() {
+        let dir = tempfile::tempdir().unwrap();
+        let launch = Command::new("launch").arg(clap::Arg::new("orbit").long("orbit"));
+        write(Command::new("a-b").subcommand(launch), dir.path()).unwrap();
+        let script = "source bash-completion/completions/a-b.bash; COMP_WORDS=(a-b launch --o); COMP_CWORD=2
+            _a__b a-b --o launch; echo $COMPREPLY";
+        let bash = std::process::Command::new("bash").args(["-c", script]).current_dir(&dir).output().unwrap();
+        assert_eq!(bash.stdout, b"--orbit\n", "{bash:?}");
     }
 }
