@@ -6,8 +6,9 @@ use std::time::Duration;
 use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, binaries, until};
 
-/// Limit for a node with 10,000 keys of 256 bytes that is idle after a load.
-const AT_REST: u64 = 35 << 20;
+/// Limit for a node with 10,000 keys of 256 bytes that is idle after a load. It leaves out the pages of the program,
+/// whose size depends on how it was compiled.
+const AT_REST: u64 = 21 << 20;
 const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
 
@@ -32,14 +33,15 @@ async fn ten_thousand_keys_at_rest() {
         writer.await.unwrap();
     }
     cluster.settled().await;
-    let weigh = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.process.resident_bytes()).max().unwrap();
+    let weigh =
+        |cluster: &Cluster| cluster.nodes.iter().map(|node| node.process.anonymous_bytes().unwrap()).max().unwrap();
     let loaded = weigh(&cluster);
     // The allocator returns freed memory to the system after a delay.
     let rested = until(Duration::from_secs(20), async || (weigh(&cluster) < AT_REST).then_some(())).await;
     let rest = weigh(&cluster);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     figure(
-        "memory of a node, 10,000 keys of 256 bytes",
+        "anonymous memory of a node, 10,000 keys of 256 bytes",
         &format!("{} after the load, {} at rest", mib(loaded), mib(rest)),
     );
     assert!(rested.is_some(), "{} at rest", mib(rest));
