@@ -1,14 +1,12 @@
 //! The conditions of a measurement, and the resources that processes use. Most of this needs Linux.
 
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use muster_e2e::process::status_bytes;
-use nix::time::clock_getcpuclockid;
-use nix::unistd::Pid;
 use rustix::fs::{major, minor};
 
 use crate::statistics::median;
@@ -51,9 +49,19 @@ pub(crate) fn version(program: &Path) -> String {
 }
 
 /// The processor time of these processes together.
+#[cfg(target_os = "linux")]
 pub(crate) fn processor_time(pids: &[u32]) -> Duration {
+    use nix::time::clock_getcpuclockid;
+    use nix::unistd::Pid;
+
     let time = |pid: &u32| clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now();
     pids.iter().map(|pid| Duration::from(time(pid).expect("the process runs"))).sum()
+}
+
+/// `cargo test --workspace` compiles the benchmarks on other systems too.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn processor_time(_pids: &[u32]) -> Duration {
+    panic!("the benchmarks need Linux")
 }
 
 /// The resident memory of a process, in MiB.
@@ -70,7 +78,7 @@ pub(crate) fn peak_mib(pid: u32) -> f64 {
 ///
 /// `write_bytes` in `/proc/PID/io` would count each changed page as a whole folio, several times too much.
 pub(crate) fn disk_bytes() -> Option<u64> {
-    let device = fs::metadata(tempfile::env::temp_dir()).ok()?.dev();
+    let device = rustix::fs::stat(tempfile::env::temp_dir()).ok()?.st_dev;
     let stat = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))).ok()?;
     // Field 7 counts sectors. They always have 512 bytes here.
     let sectors: u64 = stat.split_whitespace().nth(6)?.parse().ok()?;
