@@ -22,12 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// longer than `--timeout`. If you stop the command meanwhile, the node still leaves. A node that has left has no vote,
 /// and cannot rejoin with its old data.
 ///
-/// To stop a node only for a while, send it SIGTERM: it keeps its vote and returns when it is started again.
+/// To stop a node only for a while, send it SIGTERM: it stays a member and returns when it is started again.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster leave n3
 
-The cluster refuses (exit status 1) if the remaining voters could not form a majority.")]
+The cluster refuses (exit status 1) if the remaining voters could not form a majority, or if other nodes cannot \
+take the data.")]
 pub(crate) struct Leave {
     #[arg(help = node::HELP)]
     node: String,
@@ -40,7 +41,7 @@ pub(crate) struct Leave {
 #[command(after_help = "Examples:
   muster remove n3
 
-The cluster refuses (exit status 1) unless the live voters are a majority both before and after.")]
+The cluster refuses (exit status 1) if the voters, or a slot of the ring, would have no majority without the node.")]
 pub(crate) struct Remove {
     #[arg(help = node::HELP)]
     node: String,
@@ -87,7 +88,11 @@ impl Remove {
         let members = client.members().await?.members;
         let member = node::resolve(&self.node, &members)?;
         client.remove(member.id).await?;
-        let next = "was removed from the cluster. Delete its data dir or volume before you start a node there again.";
+        let ring = client.ring().layout().await.unwrap_or_default();
+        let next = match ring.nodes.iter().any(|node| node.id == member.id && node.slots > 0) {
+            true => "was removed from the cluster. Keep its disk until `muster ring` shows that its slots have moved.",
+            false => "was removed from the cluster. Delete its data dir or volume before you start a node there again.",
+        };
         report(&member.name, member.id, next, format)
     }
 }

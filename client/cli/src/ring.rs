@@ -68,8 +68,8 @@ enum Action {
   muster ring forget n3
 
 If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
-  muster remove n3; muster remove n4
   muster ring forget --force n3; muster ring forget --force n4
+  muster remove n3; muster remove n4
 These commands need a leader. If the lost nodes were a majority of the voters, see
 docs/operations/recovery.md.
 

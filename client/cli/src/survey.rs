@@ -159,6 +159,7 @@ mod tests {
             incarnation: 0,
             role,
             priority: 0,
+            zone: String::new(),
             last_seen_ms: None,
             round_trip_ms: None,
             suspected_by: Vec::new(),

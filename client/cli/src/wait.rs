@@ -1,5 +1,6 @@
 //! `muster wait`
 
+use std::io::{self, Write};
 use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::time::Duration;
@@ -19,8 +20,12 @@ use crate::output::{self, Format};
 
 /// 30 s: gossip usually declares a dead member failed within 6 s, and after 26 s at the latest.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// 15 min: the slots of a stopped node begin to move after five.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(900);
 /// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// A long wait shows its reason every 15 s.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// 100 ms between looks.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -35,12 +40,16 @@ const PAUSE: Duration = Duration::from_millis(100);
   members=N        exactly N members are alive
   voters=N         exactly N members vote, all of them are alive, and one leads
   down=NODE        this member has failed or left
+  safe-to-stop     any one node may stop, and lose its disk; waits 15m by default
   key=KEY          the key exists
   key=KEY=VALUE    the key has this value
 
 Examples:
   muster up & muster wait voters=3
   muster wait down=n3 --timeout 1m
+  docker stop n5 && muster wait safe-to-stop && docker stop n4
+
+A stopped node keeps its data of the ring for `replace-after`, 5m by default. `muster remove` ends that wait.
 
 `muster ready` checks one node or registry without waiting.")]
 pub(crate) struct Wait {
@@ -54,6 +63,7 @@ enum Condition {
     Members(usize),
     Voters(usize),
     Down(String),
+    SafeToStop,
     Key(Key, Option<String>),
 }
 
@@ -61,13 +71,21 @@ impl Wait {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
         let client = connect.client_within(POLL_TIMEOUT)?;
-        let patience = connect.timeout_or(DEFAULT_TIMEOUT);
+        let awaits_moves = matches!(condition, Condition::SafeToStop);
+        let patience = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
+        let mut reported = Instant::now();
         let deadline = Instant::now() + patience;
         let mut last = Failure::new(Status::NoNode, "no node has answered");
         let seen = loop {
             match timeout_at(deadline, condition.look(&client)).await {
                 Ok(Ok((true, seen))) => break seen,
-                Ok(Ok((false, seen))) => last = Failure::new(Status::ConditionNotMet, seen),
+                Ok(Ok((false, seen))) => {
+                    if awaits_moves && reported.elapsed() >= REPORT_INTERVAL {
+                        reported = Instant::now();
+                        let _ = writeln!(io::stderr(), "muster: waiting: {seen}");
+                    }
+                    last = Failure::new(Status::ConditionNotMet, seen);
+                }
                 Ok(Err(failure)) if failure.is_usage() => return Err(failure),
                 Ok(Err(failure)) => last = failure,
                 Err(_) => return Err(last.after(&format!("waited {} for {}", Span(patience), self.condition))),
@@ -109,13 +127,17 @@ impl Condition {
                 let spare = status.failures_tolerated as usize;
                 let tolerated = output::count(spare, "failure is tolerated", "failures are tolerated");
                 // Fewer are tolerated while a voter is down, and until the change to these voters is committed.
-                let complete = names.len() == *number && spare == (number - 1) / 2;
+                let complete = names.len() == *number && status.spare_voters() == (number - 1) / 2;
                 (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
             }
             Self::Down(node) => {
                 let members = client.members().await?.members;
                 let member = node::resolve(node, &members)?;
                 (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
+            }
+            Self::SafeToStop => {
+                let check = client.safe_to_stop().await?;
+                (check.ok, check.message)
             }
             Self::Key(key, wanted) => match client.get(key).linearizable().await? {
                 Some(entry) => {
@@ -141,6 +163,7 @@ impl FromStr for Condition {
         let number = |text: &str| flags::count::<NonZeroUsize>(text).map(NonZeroUsize::get);
         match text.split_once('=') {
             None if text == "leader" => Ok(Self::Leader(None)),
+            None if text == "safe-to-stop" => Ok(Self::SafeToStop),
             Some(("leader", node)) if !node.is_empty() => Ok(Self::Leader(Some(node.to_owned()))),
             Some(("members", text)) => number(text).map(Self::Members),
             Some(("voters", text)) => number(text).map(Self::Voters),

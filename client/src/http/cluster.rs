@@ -10,7 +10,7 @@ use super::routes::Aim;
 use super::target::Target;
 use super::transport::Request;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, Transfer};
-use crate::api::health::Health;
+use crate::api::health::{Check, Health};
 
 impl Client {
     /// Lists the members as the answering node sees them.
@@ -41,6 +41,12 @@ impl Client {
     /// Returns the readiness checks of the answering node. The result is `Ok` even if the node is not ready.
     pub async fn readiness(&self) -> Result<Health, Error> {
         self.once(&Request::get("/readyz".to_owned())).await?.json(false)
+    }
+
+    /// Says whether both keyspaces would survive the loss of any one node with its disk. For that, the answering node
+    /// asks all others, which takes a second if one is silent.
+    pub async fn safe_to_stop(&self) -> Result<Check, Error> {
+        self.look("/cluster/safe-to-stop").await
     }
 
     /// Sets a value of the replicated configuration: `voters`, `replace_after`, `history_keep` or `history_size`.

@@ -40,8 +40,11 @@ pub struct Member {
     /// Its role in replication; `null` if it does not replicate (yet).
     #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
-    /// Among nodes with equally recent logs, the one with the highest priority leads.
+    /// The healthy node with the highest priority leads.
     pub priority: i32,
+    /// Its zone; empty if it has none.
+    #[serde(default)]
+    pub zone: String,
     /// Milliseconds since its last direct message; `null` if there was none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_seen_ms: Option<u64>,
@@ -163,12 +166,21 @@ pub struct Status {
     pub voters: Vec<Replica>,
     /// The members that only replicate.
     pub learners: Vec<Replica>,
-    /// How many more voters may fail before writes stop.
+    /// How many more nodes may fail before writes to either keyspace stop.
     pub failures_tolerated: u32,
+    /// How many more voters may fail before writes to `/kv` stop. Releases before 3.6 leave it out.
+    pub voter_failures_tolerated: Option<u32>,
     /// Disk metrics.
     pub disk: Disk,
     /// Metrics of the stream to each peer.
     pub network: Vec<Link>,
+}
+
+impl Status {
+    /// How many more voters may fail before writes to `/kv` stop, whichever release has answered.
+    pub fn spare_voters(&self) -> usize {
+        self.voter_failures_tolerated.unwrap_or(self.failures_tolerated) as usize
+    }
 }
 
 /// A member in replication.
@@ -247,7 +259,7 @@ pub struct Config {
     /// How many members vote.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub voters: u32,
-    /// How long a voter must be dead before a learner replaces it, such as `5m`.
+    /// How long a node must be dead before its data of the ring moves to the others, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`.
     pub history_keep: String,

@@ -12,7 +12,7 @@ pub struct Health {
     pub ok: bool,
     /// Each check by name.
     pub checks: BTreeMap<String, Check>,
-    /// How many more voters may fail before writes stop; only for nodes with a cluster.
+    /// How many more nodes may fail before writes to either keyspace stop; only for nodes with a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub failures_tolerated: Option<u32>,
@@ -26,6 +26,18 @@ pub struct Check {
     pub ok: bool,
     /// The result, and what to do if the check failed.
     pub message: String,
+}
+
+impl Check {
+    /// A check that has passed.
+    pub fn passed(message: impl ToString) -> Self {
+        Self { ok: true, message: message.to_string() }
+    }
+
+    /// A check that has failed.
+    pub fn failed(why: impl ToString) -> Self {
+        Self { ok: false, message: why.to_string() }
+    }
 }
 
 impl Health {

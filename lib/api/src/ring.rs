@@ -72,6 +72,9 @@ pub struct Ring {
     pub unavailable: usize,
     /// How many more nodes may fail, whichever they are, before a slot becomes unavailable.
     pub failures_tolerated: usize,
+    /// The zones without which some slot has no live majority.
+    #[serde(default)]
+    pub needed_zones: Vec<String>,
     /// The deletes that this node still keeps; `null` if it keeps none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub kept_deletes: Option<KeptDeletes>,

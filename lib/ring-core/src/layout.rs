@@ -304,6 +304,13 @@ impl Slot {
         self.writers().map(|group| alive(group).checked_sub(majority(group.len()))).min().flatten()
     }
 
+    /// Whether enough of its nodes are alive to give the slot to others.
+    pub fn can_move(&self, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
+        let has_majority =
+            |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count() >= majority(group.len());
+        has_majority(&self.owners) && has_majority(self.readers())
+    }
+
     /// All nodes that may hold data of the slot, each once.
     pub fn holders(&self) -> BTreeSet<NodeNumber> {
         self.writers().flatten().copied().collect()

@@ -16,7 +16,7 @@ use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, No
 use crate::quorum::majority;
 use crate::record::timestamp;
 
-/// A node that takes part in this many moves gets no further slot. So each slot has two sets of owners for a short time
+/// A node that receives this many slots at once gets no further slot. So each slot has two sets of owners for a short time
 /// only.
 const MOVES_PER_NODE: usize = 128;
 
@@ -62,9 +62,11 @@ pub struct Outlook {
     pub copies: usize,
     /// The nodes that should be members.
     pub wanted: Wanted,
-    /// Their names.
+    /// The nodes that are down. No slot moves to them.
+    pub absent: BTreeSet<Uuid>,
+    /// The names of the wanted nodes.
     pub names: BTreeMap<Uuid, String>,
-    /// Their reports, as far as they have answered.
+    /// The reports of the members, as far as they have answered.
     pub reports: BTreeMap<NodeNumber, Report>,
     /// The leader's clock, as a timestamp.
     pub now: u64,
@@ -114,7 +116,7 @@ pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
     }
     change.slots = match layout.slots.is_empty() {
         true => first_owners(&planned),
-        false => changed_slots(&planned, &outlook.reports),
+        false => changed_slots(&planned, outlook),
     };
     let differs = change != layout.change();
     differs.then_some(change)
@@ -219,14 +221,16 @@ pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutCha
     let member = layout.members.get(&number).ok_or(Needed::Unknown)?;
     let held = || layout.slots.iter().enumerate().filter(|(_, slot)| slot.is_held_by(number));
     match (member.left, held().count()) {
-        (None, _) => Err(Needed::Member),
+        (None, _) if !force => Err(Needed::Member),
         (Some(_), slots @ 1..) if !force => Err(Needed::Owner(slots)),
         (Some(_), 0) if !member.may_have_data() => Ok(None),
-        (Some(_), _) => {
+        (left, _) => {
             let change = layout.change();
-            let target = layout.target();
+            let forgotten = Member { settled: NO_DATA, left: left.or(Some(layout.horizon)), ..member.clone() };
+            let mut rest = layout.clone();
+            rest.members.insert(number, forgotten.clone());
+            let target = rest.target();
             let slots = held().map(|(at, slot)| (at, without(slot, number, &target[at], change.version))).collect();
-            let forgotten = Member { settled: NO_DATA, ..member.clone() };
             Ok(Some(LayoutChange { members: vec![(number, forgotten)], slots, ..change }))
         }
     }
@@ -249,19 +253,27 @@ fn first_owners(layout: &Layout) -> Vec<(usize, Slot)> {
     layout.target().into_iter().map(slot).enumerate().collect()
 }
 
-fn changed_slots(layout: &Layout, reports: &BTreeMap<NodeNumber, Report>) -> Vec<(usize, Slot)> {
-    let target = layout.target();
+fn changed_slots(layout: &Layout, outlook: &Outlook) -> Vec<(usize, Slot)> {
+    let is_up = |node| layout.id(node).is_some_and(|id| !outlook.absent.contains(&id));
+    let has_left = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
+    let can_fill = |slot: &Slot| slot.can_move(is_up) && slot.newcomers().all(is_up);
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
-    for slot in layout.slots.iter().filter(|slot| slot.next.is_some()) {
-        for node in slot.holders() {
-            *busy.entry(node).or_default() += 1;
-        }
+    for node in layout.slots.iter().flat_map(Slot::newcomers) {
+        *busy.entry(node).or_default() += 1;
     }
+    let mut slots: Vec<_> = layout.slots.iter().zip(layout.target()).enumerate().collect();
+    // The slots that tolerate no failure move first.
+    slots.sort_by_key(|(_, (slot, _))| slot.spare(is_up));
     let mut changed = Vec::new();
-    for (at, (slot, wanted)) in layout.slots.iter().zip(target).enumerate() {
+    for (at, (slot, wanted)) in slots {
+        let towards_target = filling(slot, wanted).filter(can_fill);
         let next = match &slot.next {
-            Some(next) => continued(layout, slot, at, next, wanted, reports),
-            None => begun(slot, wanted, &mut busy),
+            None => towards_target.and_then(|filling| begun(filling, &mut busy)),
+            // The move gets another target, or is called off. The old owners go on serving.
+            Some(Move { owners, step: Step::Fill }) if owners.iter().any(has_left) || !can_fill(slot) => {
+                towards_target.or_else(|| Some(Slot { next: None, ..slot.clone() }))
+            }
+            Some(next) => continued(slot, at, next, &outlook.reports),
         };
         if let Some(next) = next {
             changed.push((at, Slot { epoch: layout.version, ..next }));
@@ -270,39 +282,28 @@ fn changed_slots(layout: &Layout, reports: &BTreeMap<NodeNumber, Report>) -> Vec
     changed
 }
 
-/// Begins a move if the slot should have other owners, and they are not busy.
-fn begun(slot: &Slot, wanted: Vec<NodeNumber>, busy: &mut BTreeMap<NodeNumber, usize>) -> Option<Slot> {
+/// The slot at the first step of a move to these owners. `None`: it should stay where it is.
+fn filling(slot: &Slot, wanted: Vec<NodeNumber>) -> Option<Slot> {
     let is_same = slot.owners.len() == wanted.len() && wanted.iter().all(|node| slot.owners.contains(node));
-    if is_same || wanted.is_empty() {
+    let moves = !is_same && !wanted.is_empty();
+    moves.then(|| Slot { next: Some(Move { owners: wanted, step: Step::Fill }), ..slot.clone() })
+}
+
+/// Begins a move, unless a new owner is busy.
+fn begun(filling: Slot, busy: &mut BTreeMap<NodeNumber, usize>) -> Option<Slot> {
+    if filling.newcomers().any(|node| busy.get(&node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
         return None;
     }
-    let next = Slot { next: Some(Move { owners: wanted, step: Step::Fill }), ..slot.clone() };
-    let moving: Vec<NodeNumber> = next.newcomers().collect();
-    if moving.iter().any(|node| busy.get(node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
-        return None;
-    }
-    for node in next.holders() {
+    for node in filling.newcomers() {
         *busy.entry(node).or_default() += 1;
     }
-    Some(next)
+    Some(filling)
 }
 
 /// Continues a move whose present step is done.
-fn continued(
-    layout: &Layout,
-    slot: &Slot,
-    at: usize,
-    next: &Move,
-    wanted: Vec<NodeNumber>,
-    reports: &BTreeMap<NodeNumber, Report>,
-) -> Option<Slot> {
+fn continued(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumber, Report>) -> Option<Slot> {
     match next.step {
         Step::Fill => {
-            // A node that is gone cannot copy anything. Another one takes its place, and the old owners go on serving.
-            let is_gone = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
-            if next.owners.iter().any(is_gone) {
-                return Some(Slot { next: Some(Move { owners: wanted, step: Step::Fill }), ..slot.clone() });
-            }
             let is_filled =
                 |node: NodeNumber| reports.get(&node).is_some_and(|report| report.filled.contains(&(at, slot.epoch)));
             let switched = Move { step: Step::Switch, ..next.clone() };
@@ -329,15 +330,14 @@ mod tests {
     /// Whether a step may follow another one.
     fn may_follow(before: &Slot, after: &Slot) -> bool {
         match (&before.next, &after.next) {
-            // A move begins, or its target is gone and it begins again.
-            (None | Some(Move { step: Step::Fill, .. }), Some(Move { step: Step::Fill, .. })) => {
-                before.owners == after.owners
-            }
+            // A move begins, gets another target, or is called off.
+            (None | Some(Move { step: Step::Fill, .. }), Some(Move { step: Step::Fill, .. }))
+            | (Some(Move { step: Step::Fill, .. }), None) => before.owners == after.owners,
             (Some(filled), Some(switched)) => {
                 (filled.step, switched.step) == (Step::Fill, Step::Switch) && filled.owners == switched.owners
             }
             (Some(Move { owners, step: Step::Switch }), None) => *owners == after.owners,
-            (Some(Move { step: Step::Fill, .. }) | None, None) | (None, Some(Move { step: Step::Switch, .. })) => false,
+            (None, None | Some(Move { step: Step::Switch, .. })) => false,
         }
     }
 
@@ -427,6 +427,28 @@ mod tests {
     }
 
     #[test]
+    fn no_slot_moves_to_an_absent_node() {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        let mut seen = outlook(&ids(&[1, 2, 3, 4]));
+        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        seen.absent.insert(Uuid::from_u128(4));
+        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.slots.iter().all(|slot| slot.next.is_none()));
+        assert_eq!(next_change(&layout, &seen), None);
+    }
+
+    #[test]
+    fn the_slots_of_an_absent_node_move_first() {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
+        let down = Uuid::from_u128(6);
+        let seen = Outlook { absent: [down].into(), ..outlook(&ids(&[1, 2, 3, 4, 5, 7, 8])) };
+        let moves = next_change(&layout, &seen).unwrap().slots;
+        assert!(moves.iter().all(|(_, slot)| slot.is_held_by(layout.number(down).unwrap())));
+    }
+
+    #[test]
     fn the_horizon_waits_for_every_member_that_may_have_data() {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
@@ -482,7 +504,7 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2, 3, 4]));
         let gone = Uuid::from_u128(3);
         assert_eq!(forget(&layout, Uuid::from_u128(9), true), Err(Needed::Unknown));
-        assert_eq!(forget(&layout, gone, true), Err(Needed::Member));
+        assert_eq!(forget(&layout, gone, false), Err(Needed::Member));
         // No node reports, so its slots have not moved yet.
         assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 4]))).unwrap()));
         assert_eq!(forget(&layout, gone, false), Err(Needed::Owner(768)));

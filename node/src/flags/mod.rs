@@ -92,12 +92,14 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_DATA_DIR", value_name = "DIR", default_value = "./muster-data", global = true)]
     pub data_dir: PathBuf,
 
-    /// Among nodes with equally recent logs, the one with the highest priority is elected. 0 by default: all are alike.
+    /// The healthy node with the highest priority leads. After a failure, it takes over again once it has kept up for
+    /// 10s. 0 by default: all are alike.
     #[arg(long, env = "MUSTER_PRIORITY", value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub priority: i32,
 
     /// The zone of this node: nodes of the same rack or data center, for example, may fail together. The ring keeps the
-    /// copies of a key in as many zones as possible. By default, each node is a zone of its own.
+    /// copies of a key in as many zones as possible. With three zones or more, no zone gets half of the votes. By
+    /// default, each node is a zone of its own.
     #[arg(long, env = "MUSTER_ZONE", value_name = "NAME", value_parser = value::zone)]
     pub zone: Option<String>,
 
@@ -107,11 +109,18 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5", value_parser = count::<NonZeroU32>)]
     pub voters: NonZeroU32,
 
-    /// How long a voter is down before another member takes its place, at least 1s. 5m by default: a reboot or an
-    /// upgrade takes less, and then moves no data. This sets the configuration of a new cluster, like --voters.
+    /// How long a node is down before its data of the ring moves to the others, at least 1s. A new node takes that
+    /// data at once. 5m by default: a reboot or an upgrade takes less, and then moves no data. This sets the
+    /// configuration of a new cluster, like --voters.
     #[arg(long, env = "MUSTER_REPLACE_AFTER", value_name = "DURATION", default_value = "5m",
           value_parser = settings::parse_replace_after)]
     pub replace_after: Span,
+
+    /// On SIGTERM or SIGINT, give the data to other nodes and leave the cluster. This is for nodes whose disk goes
+    /// with them. If leaving is refused or interrupted, the node stays a member. If it starts again after it has left,
+    /// it joins as a new node. Off by default, because a restart then moves no data.
+    #[arg(long, env = "MUSTER_LEAVE_ON_STOP")]
+    pub leave_on_stop: bool,
 
     /// Found the cluster only when this many nodes are there, by the registry or by --join. By default a registry waits
     /// for one node. Without a registry, all nodes that --join names found the cluster together.

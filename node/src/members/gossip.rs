@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::address::OwnAddress;
 use super::context::Context;
-use super::roster::{Card, Roster};
+use super::roster::{Card, Phase, Roster};
 use crate::model::ClusterVersion;
 
 /// The file in the data dir with the last stamp of this node in gossip.
@@ -68,12 +68,14 @@ impl Gossip {
         let place = context.place(peer_at.ip()).await?;
         context.keep_place(place).await;
         let flags = &context.flags;
+        let is_new = context.with_identity(|identity| identity.is_new()).await;
         let own = Card {
             name: flags.name.clone(),
             http: context.http_name(http_at, place.host),
             cluster_id,
             priority: flags.priority,
             version: ClusterVersion::NEWEST,
+            phase: if is_new { Phase::Joining } else { Phase::Serving },
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };

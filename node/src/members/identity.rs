@@ -43,6 +43,9 @@ struct Content {
     /// Its former data was set aside while its cluster continued. It joins that cluster, and never founds one.
     #[serde(default)]
     joins: bool,
+    /// It has never been ready.
+    #[serde(default)]
+    is_new: bool,
     /// The addresses of members that were alive lately.
     #[serde(default)]
     peers: Vec<String>,
@@ -115,8 +118,8 @@ impl Identity {
                 if part_of_cluster {
                     return Err(IdentityError::Missing { path });
                 }
-                let this =
-                    Self { path, content: Content { version: VERSION, id: world::uuid(), ..Content::default() } };
+                let content = Content { version: VERSION, id: world::uuid(), is_new: true, ..Content::default() };
+                let this = Self { path, content };
                 this.save()?;
                 return Ok(this);
             }
@@ -158,7 +161,15 @@ impl Identity {
             return Ok(());
         }
         let Self { content, .. } = Self::open(former, true)?;
-        let content = Content { id: world::uuid(), founding: None, supports: None, joins: true, ..content };
+        let content = Content {
+            id: world::uuid(),
+            founding: None,
+            supports: None,
+            joins: true,
+            left: false,
+            is_new: true,
+            ..content
+        };
         Self { path: dir.join(FILE), content }.save()
     }
 
@@ -235,6 +246,16 @@ impl Identity {
     /// Whether it has to join a cluster, because its former data belonged to one.
     pub fn joins(&self) -> bool {
         self.content.joins
+    }
+
+    /// Whether this node has never been ready.
+    pub fn is_new(&self) -> bool {
+        self.content.is_new
+    }
+
+    /// Notes that this node has been ready.
+    pub fn set_was_ready(&mut self) -> Result<(), IdentityError> {
+        self.change(|content| content.is_new = false)
     }
 
     /// Whether this node was removed from its cluster.

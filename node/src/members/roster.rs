@@ -34,6 +34,21 @@ pub struct Card {
     /// The newest cluster version that it knows.
     #[serde(skip)]
     pub version: ClusterVersion,
+    /// Whether it is joining or leaving.
+    #[serde(skip)]
+    pub phase: Phase,
+}
+
+/// The place of a node in its life as a member. The leader plans the moves of the ring accordingly.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// It has been ready once. Releases before 3.6 know no other phase.
+    #[default]
+    Serving,
+    /// It is new, and waits until live nodes have the votes and slots of absent nodes.
+    Joining,
+    /// It gives its slots away, and leaves afterwards. If it restarts before that, it serves again.
+    Leaving,
 }
 
 /// The vote of a node without a cluster on the node that founds one.
@@ -62,6 +77,7 @@ impl Card {
         bytes.extend(postcard::to_stdvec(&self.zone).unwrap_or_default());
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
         bytes.into()
     }
 
@@ -98,19 +114,19 @@ impl Card {
     /// `None` if the bytes are no metadata. The card of an outdated node has only the fields up to the priority.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (card, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        let (founder_vote, zone, version) = Self::decode_rest(rest).unwrap_or_default();
-        Some(Self { founder_vote, zone, version, ..card })
+        Some(card.clone().with_rest(rest).unwrap_or(card))
     }
 
-    fn decode_rest(bytes: &[u8]) -> Option<(Option<FounderVote>, String, ClusterVersion)> {
+    fn with_rest(self, bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(BEFORE_VOTE.len()..)?;
         let (founder_vote, bytes) = match postcard::take_from_bytes(bytes) {
             Ok((vote, bytes)) => (Some(vote), bytes),
             Err(_) => (None, bytes.strip_prefix(&NO_VOTE)?),
         };
         let (zone, bytes) = postcard::take_from_bytes(bytes).ok()?;
-        let version = postcard::from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
-        Some((founder_vote, zone, version))
+        let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
+        let phase = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self { founder_vote, zone, version, phase, ..self })
     }
 }
 
@@ -201,6 +217,7 @@ mod tests {
             cluster_id: Some(Uuid::from_u128(7)),
             priority: -3,
             version: ClusterVersion::NEWEST,
+            phase: Phase::Leaving,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
@@ -216,7 +233,9 @@ mod tests {
     #[test]
     fn a_card_is_encoded_as_in_release_3_4() {
         let card = Card { name: "n1".into(), zone: "z".into(), version: ClusterVersion::V3_4, ..Card::default() };
-        assert_eq!(card.encode(), &b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x01"[..]);
+        let of_3_4 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x01";
+        assert!(card.encode().starts_with(of_3_4));
+        assert_eq!(Card::decode(of_3_4).as_ref(), Some(&card));
         assert_eq!(card.outdated_warning(), None);
     }
 
@@ -238,6 +257,7 @@ mod tests {
             cluster_id: Some(Uuid::from_u128(7)),
             priority: i32::MIN,
             version: ClusterVersion::NEWEST,
+            phase: Phase::Leaving,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 /// The wanted number of voters.
 pub const VOTERS: &str = "voters";
-/// How long a voter is dead before a learner takes its place.
+/// How long a node is dead before its data of the ring moves, and the leader forgets it.
 pub const REPLACE_AFTER: &str = "replace_after";
 /// How long the history keeps a revision.
 pub const HISTORY_KEEP: &str = "history_keep";
@@ -49,7 +49,7 @@ pub fn voters(configuration: &BTreeMap<String, String>) -> usize {
     configuration.get(VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_VOTERS)
 }
 
-/// How long a voter is dead before a learner takes its place.
+/// How long a node is dead before its data of the ring moves, and the leader forgets it.
 pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
     let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
     // Releases up to 2.2 accepted less.

@@ -3,6 +3,7 @@
 //! ```text
 //! version 0   a new or restored cluster, or data dirs of release 3.3
 //! version 1   the rules of release 3.4; the first write of this release raises the version
+//! version 2   release 3.6: values of the ring can expire, and contexts can name single versions
 //! ```
 //!
 //! - The version is replicated, and never falls.
@@ -22,10 +23,12 @@ pub struct ClusterVersion(pub u16);
 impl ClusterVersion {
     /// Release 3.4: writes carry their author, sessions have an owner, and a skip of revisions names its target.
     pub const V3_4: Self = Self(1);
+    /// Release 3.6: values of the ring can expire, contexts can name single versions, and nodes answer roll calls.
+    pub const V3_6: Self = Self(2);
     /// The version that every peer must know. This release cannot write the entries of an older one.
     pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
-    pub const NEWEST: Self = Self::V3_4;
+    pub const NEWEST: Self = Self::V3_6;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

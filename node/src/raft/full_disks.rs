@@ -12,7 +12,7 @@ use uuid::Uuid;
 /// An older report does not count: the node may have died since.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// The last report of each voter: whether its disk is full, and when it said so.
+/// The last report of each replica: whether its disk is full, and when it said so.
 #[derive(Debug, Default)]
 pub(crate) struct FullDisks {
     reports: Mutex<BTreeMap<Uuid, (bool, Instant)>>,
@@ -24,7 +24,7 @@ impl FullDisks {
         self.reports.lock().insert(id, (full, Instant::now()));
     }
 
-    /// Whether a voter reported a full disk lately.
+    /// Whether a replica reported a full disk lately.
     pub(super) fn is_full(&self, id: Uuid) -> bool {
         self.reports.lock().get(&id).is_some_and(|(full, at)| *full && at.elapsed() < FRESH)
     }
@@ -34,9 +34,9 @@ impl FullDisks {
         self.majority_full.load(Ordering::Relaxed)
     }
 
-    /// Counts the full disks among these voters, and forgets the reports of others. `full` is about the disk of `me`.
+    /// Counts the full disks among these voters, and forgets old reports. `full` is about the disk of `me`.
     pub(super) fn count(&self, me: Uuid, full: bool, voters: &BTreeSet<Uuid>) {
-        self.reports.lock().retain(|id, _| voters.contains(id));
+        self.reports.lock().retain(|_, (_, at)| at.elapsed() < FRESH);
         let full = voters.iter().filter(|id| if **id == me { full } else { self.is_full(**id) }).count();
         self.majority_full.store(no_majority_writes(voters.len(), full), Ordering::Relaxed);
     }

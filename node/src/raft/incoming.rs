@@ -81,6 +81,7 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
             this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped, Answer::Transfer)
         }
         Call::Ping => Answer::Pong,
+        Call::Presence => Answer::Presence(this.roll_call.answer()),
         Call::Recall => Answer::Recall(this.guard.record_of(from)),
         Call::Report(report) => Answer::Report { full: this.guard.handle_report(from, report).await },
         Call::Election(message) => {

@@ -36,6 +36,7 @@ mod proposer;
 mod read_index;
 mod replication_stream;
 mod requests;
+mod roll_call;
 mod rollback;
 mod rounds;
 #[cfg(simulated)]
@@ -64,12 +65,14 @@ use full_disks::FullDisks;
 use leadership::Contact;
 pub use leases::LeaseTime;
 pub(crate) use leases::{LeaseCall, Leases};
+use membership::controller::Controller;
 use muster_cluster::election::{self, Activity, Election};
 use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
 pub(crate) use proposer::Proposer;
 pub(crate) use read_index::{Point, ReadIndex};
 pub use requests::Requests;
+pub(crate) use roll_call::RollCall;
 pub use rollback::{Disqualification, Eligibility, Guard, Others, Registries};
 #[cfg(simulated)]
 pub use simulated::to_json;
@@ -129,6 +132,8 @@ pub struct Replication {
     pub(crate) reads: ReadIndex,
     /// Renewals of leases.
     pub(crate) leases: Leases,
+    /// Finds out which nodes are there now.
+    pub(crate) roll_call: RollCall,
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
@@ -233,15 +238,18 @@ impl Replication {
             reads: reads.clone(),
             state: storage.state().clone(),
         };
+        let stopping = Arc::new(AtomicBool::new(false));
+        let roll_call = RollCall { view: view.clone(), calls: calls.clone(), stopping: stopping.clone() };
+        let controller = Controller::new(roll_call.clone(), transfer.clone(), reads.clone());
         let requests = Requests {
             view: view.clone(),
             users: storage.state().users(),
+            roll_call: roll_call.clone(),
             calls: calls.clone(),
             proposer: proposer.clone(),
             transfer: transfer.clone(),
         };
 
-        let stopping = Arc::new(AtomicBool::new(false));
         let (mailbox, mail) = mpsc::channel(campaign::MAILBOX);
         let campaigning = campaign::Context {
             view: view.clone(),
@@ -259,7 +267,7 @@ impl Replication {
             tokio::spawn(engine::send_heartbeats(view.clone(), options.clone())),
             tokio::spawn(reads.clone().refresh(progress)),
             tokio::spawn(compaction::run(raft, storage.clone(), snapshots.clone(), begin, options.compaction)),
-            tokio::spawn(membership::controller::run(view.clone(), calls.clone())),
+            tokio::spawn(controller.run()),
             tokio::spawn(eviction::run(transfer.clone())),
             tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
@@ -273,6 +281,7 @@ impl Replication {
             proposer,
             reads,
             leases,
+            roll_call,
             name: options.name,
             storage,
             log_store,

@@ -5,17 +5,15 @@
 //! changed: a request that was never sent, or that no leader took, ends with [`AdminRefusal::NotLeader`], however short
 //! its time-out is.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::swim::MemberState;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use uuid::Uuid;
 
-use super::membership::rules;
 use super::proposer::Proposer;
+use super::roll_call::RollCall;
 use super::transfer::Transfer;
 use super::types::NodeId;
 use super::view::ClusterView;
@@ -40,6 +38,7 @@ pub struct Requests {
     pub(super) calls: Calls,
     pub(super) proposer: Proposer,
     pub(super) transfer: Transfer,
+    pub(super) roll_call: RollCall,
     pub(super) users: watch::Receiver<Arc<Users>>,
 }
 
@@ -136,7 +135,9 @@ impl Requests {
         author: &Author,
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
-        let name = self.may_remove(id, wants_live)?;
+        let late = |_| AdminRefusal::Conflict("not all members have answered in time; nothing was changed".to_owned());
+        timeout_at(deadline, self.check_removal(id, wants_live)).await.map_err(late)??;
+        let name = self.view.name(id);
         if id == self.view.me() {
             self.transfer.hand_over(None, deadline).await?;
             return Err(AdminRefusal::NotLeader(self.view.leader()));
@@ -157,42 +158,23 @@ impl Requests {
         }
     }
 
-    /// The name of a member that may be removed.
-    fn may_remove(&self, id: Uuid, wants_live: bool) -> Result<String, AdminRefusal> {
+    /// Asks all members whether they are there, and checks that the cluster can do without this one.
+    pub(crate) async fn check_removal(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
         if let Some(why) = self.view.why_writes_are_blocked() {
             return Err(AdminRefusal::Conflict(why));
         }
-        let roster = self.view.roster();
-        let voters = self.view.voters();
-        if !self.view.is_replica(id) && !roster.members.contains_key(&id) {
+        if !self.view.is_replica(id) && !self.view.roster().members.contains_key(&id) {
             return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
         }
         let name = self.view.name(id);
-        let live = |id: &Uuid| {
-            *id == self.view.me() || roster.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive)
+        let census = self.roll_call.census().await;
+        let why = match (census.is_present(id), wants_live, census.why_needed(id)) {
+            (true, false, _) => format!("{name} is alive; `muster leave` removes a live node"),
+            (false, true, _) => format!("{name} does not answer; `muster remove` removes a dead node"),
+            (_, _, Some(gap)) => format!("the cluster needs {name}: {}", gap.describe(|ids| self.view.names(ids))),
+            (_, _, None) => return Ok(()),
         };
-        match (live(&id), wants_live) {
-            (true, false) => {
-                return Err(AdminRefusal::Conflict(format!(
-                    "{name} is alive; `muster leave` removes a live node. Nothing was changed"
-                )));
-            }
-            (false, true) => {
-                return Err(AdminRefusal::Conflict(format!(
-                    "{name} does not answer; `muster remove` removes a dead node. Nothing was changed"
-                )));
-            }
-            (true, true) | (false, false) => {}
-        }
-        let live_voters: BTreeSet<Uuid> = voters.iter().filter(|id| live(id)).copied().collect();
-        if voters.contains(&id) && !rules::may_leave(&voters, &live_voters, id) {
-            return Err(AdminRefusal::Conflict(format!(
-                "without {name} the live voters would be no majority ({} of {} voters are alive); nothing was changed",
-                live_voters.len(),
-                voters.len()
-            )));
-        }
-        Ok(name)
+        Err(AdminRefusal::Conflict(format!("{why}. Nothing was changed")))
     }
 
     async fn wait_gone(&self, id: Uuid, name: &str, deadline: Instant) -> Result<(), AdminRefusal> {

@@ -20,7 +20,7 @@ use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::members::roster::{Roster, RosterEntry};
+use crate::members::roster::{Phase, Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
 
@@ -123,6 +123,12 @@ impl ClusterView {
     /// Whether a node was told to leave, or was removed.
     pub fn is_removed(&self, id: Uuid) -> bool {
         self.is_configured(&settings::removed(id))
+    }
+
+    /// Whether a node was removed, or says that it is about to leave.
+    pub(crate) fn is_departing(&self, id: Uuid) -> bool {
+        let leaves = |entry: &RosterEntry| entry.state.is_live() && entry.card.phase == Phase::Leaving;
+        self.is_removed(id) || self.roster.borrow().members.get(&id).is_some_and(leaves)
     }
 
     /// Whether a removed node has nothing left to do here. A live member leaves only after it has given its data of the
@@ -253,6 +259,14 @@ impl ClusterView {
         self.membership(|stored| stored.membership().learner_ids().map(Uuid::from).collect())
     }
 
+    /// Whether a change of the membership is under way.
+    pub(crate) fn is_changing(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let effective = &metrics.membership_config;
+        electorates(effective.membership()).len() > 1 || *effective != metrics.committed_membership_config
+    }
+
     /// The index of the entry that contains the present membership.
     pub(super) fn membership_index(&self) -> Option<u64> {
         self.membership(|stored| stored.log_id().map(|id| id.index))
@@ -271,7 +285,15 @@ impl ClusterView {
     pub fn name(&self, id: Uuid) -> String {
         let own = self.roster.borrow().members.get(&id).map(|entry| entry.card.name.clone());
         let own = own.filter(|name| !name.is_empty());
-        own.or_else(|| self.node(id).map(|node| node.name)).unwrap_or_else(|| id.to_string())
+        let in_ring = || Some(self.ring.borrow().member(id)?.name.clone());
+        own.or_else(|| self.node(id).map(|node| node.name)).or_else(in_ring).unwrap_or_else(|| id.to_string())
+    }
+
+    /// The [names](Self::name) of members, as a sorted list for people.
+    pub(crate) fn names(&self, ids: impl IntoIterator<Item = Uuid>) -> String {
+        let mut names: Vec<String> = ids.into_iter().map(|id| self.name(id)).collect();
+        names.sort();
+        names.join(", ")
     }
 
     /// Voters that gossip does not know: they died long ago, or before all others were restarted. They keep their
@@ -433,29 +455,38 @@ impl ClusterView {
         if let Some(why) = self.why_writes_are_blocked() {
             return why;
         }
-        if !self.may_vote() {
-            return self.eligibility.borrow().why_no_vote();
+        let eligibility = self.eligibility.borrow().clone();
+        if let Some(why) = eligibility.why_barred() {
+            return why;
         }
         let barred = self.barred();
         let mut count = String::new();
+        // The votes may have moved on after this node stopped.
+        let electorates = match eligibility.later_voters.clone() {
+            Some(later) => vec![later],
+            None => self.membership(|stored| electorates(stored.membership())),
+        };
         // The new voters come last, because theirs is the number that people know.
-        for voters in self.membership(|stored| electorates(stored.membership())) {
+        for voters in &electorates {
             let (live, dead): (Vec<Uuid>, Vec<Uuid>) = voters.iter().partition(|id| self.seen_alive(**id));
             let needed = voters.len() / 2 + 1;
             count = format!("{} of {} voters are alive, {needed} are needed", live.len(), voters.len());
             if live.len() < needed {
-                let names = dead.iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(", ");
-                let changing = if voters == self.voters() { "" } else { ", as long as the voters change" };
+                let names = self.names(dead);
+                let changing = if electorates.len() == 1 { "" } else { ", as long as the voters change" };
                 return format!("{count}{changing}; not seen: {names}");
             }
             let (unfit, able): (Vec<Uuid>, Vec<Uuid>) = live.into_iter().partition(|id| barred.contains(id));
             if able.len() < needed {
-                let names = unfit.iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(", ");
+                let names = self.names(unfit);
                 return format!(
                     "{count}, but only {} may vote: the disks may be old copies at {names} (see `/readyz` there)",
                     able.len()
                 );
             }
+        }
+        if !eligibility.may_vote {
+            return eligibility.why_no_vote();
         }
         let doing = match *self.activity.borrow() {
             Activity::Idle => "this node does not vote and has not heard of a leader",

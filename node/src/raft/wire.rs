@@ -47,6 +47,8 @@ pub(crate) enum Call {
     Lease(LeaseCall),
     /// A membership request for the leader, with its author.
     AuthoredAdmin(AdminCall, Author),
+    /// A roll call, since release 3.6.
+    Presence,
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -67,6 +69,7 @@ impl Request for Call {
             | Self::ReadIndex(_)
             | Self::Ping
             | Self::Recall
+            | Self::Presence
             | Self::Lease(_) => true,
             // Forwarded writes have marks for retries. But these calls are the usual reason for a silent peer.
             Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
@@ -158,6 +161,15 @@ pub(crate) enum Answer {
     },
     /// To `Lease`; `None`: the lease has ended.
     Lease(Result<Option<LeaseTime>, Refusal>),
+    /// To `Presence`; `None`: the node is starting or stopping, or its disk hangs.
+    Presence(Option<Presence>),
+}
+
+/// The answer of a node to a roll call.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Presence {
+    /// Its disk takes no new values.
+    pub(crate) is_full: bool,
 }
 
 /// Why a write or a read index was refused.

@@ -24,6 +24,7 @@ use crate::model::{Author, ReadError, Rejection, WriteError, settings};
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
 use crate::service::backup;
 use crate::service::kv::Keyspace;
+use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
 use crate::storage::state::Reader;
 use crate::storage::{DiskSpace, Storage, StorageStatus};
@@ -36,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct Admin {
     pub(crate) name: String,
     pub(crate) keyspace: Arc<Keyspace>,
+    pub(crate) ring: Arc<Ring>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) storage: Arc<Storage>,
@@ -121,6 +124,7 @@ impl Admin {
                 incarnation: entry.incarnation,
                 role: role(*id),
                 priority: entry.card.priority,
+                zone: entry.card.zone.clone(),
                 last_seen_ms: heard.map(milliseconds),
                 round_trip_ms: entry.round_trip.map(to_the_microsecond),
                 suspected_by: entry.suspected_by.clone(),
@@ -136,6 +140,7 @@ impl Admin {
             incarnation: 0,
             role: role(id),
             priority: 0,
+            zone: String::new(),
             last_seen_ms: None,
             round_trip_ms: None,
             suspected_by: Vec::new(),
@@ -225,6 +230,7 @@ impl Admin {
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: self.failures_tolerated(),
+            voter_failures_tolerated: self.view.failures_tolerated().try_into().ok(),
             disk: self.disk(),
             network: self.links(&roster),
         }
@@ -392,13 +398,13 @@ impl Admin {
     /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
     pub(crate) async fn forget(
         &self,
-        ring: &Ring,
         id: Uuid,
         force: bool,
         author: &Author,
         timeout: Duration,
     ) -> Result<(), AdminError> {
         let deadline = Instant::now() + timeout;
+        let ring = &self.ring;
         let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
         let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
         loop {
@@ -489,8 +495,27 @@ impl Admin {
             true => Check { ok: true, message: "this node has caught up with the others since its start".to_owned() },
             false => Check { ok: false, message: "this node has yet to catch up with the others".to_owned() },
         };
-        let checks = [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica)];
+        let takeover = self.lifecycle.takeover();
+        let checks =
+            [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
         checks.map(|(name, check)| (name.to_owned(), check)).into()
+    }
+
+    /// The check of `/readyz/ring`: whether this node can serve all keys of the ring.
+    pub(crate) fn check_ring(&self) -> Check {
+        let takeover = self.lifecycle.takeover();
+        if !takeover.ok {
+            return takeover;
+        }
+        let spares = self.ring.spares();
+        match spares.iter().filter(|spare| spare.is_none()).count() {
+            _ if spares.is_empty() && self.leader().is_none() => {
+                Check::failed("the ring does not exist yet, and only a leader can create it")
+            }
+            _ if !self.view.may_vote() => Check::failed(self.no_leader_reason()),
+            0 => Check::passed("each slot has a live majority"),
+            slots => Check::failed(format!("{slots} of {} slots have too few live owners", spares.len())),
+        }
     }
 
     /// On the leader, the entries that the slowest replica lacks. Elsewhere, the committed ones that are not applied.
@@ -502,9 +527,10 @@ impl Admin {
         })
     }
 
-    /// How many more voters may fail before writes stop.
+    /// How many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
-        u32::try_from(self.view.failures_tolerated()).unwrap_or(u32::MAX)
+        let of_slots = self.ring.spares().into_iter().map(Option::unwrap_or_default);
+        u32::try_from(of_slots.fold(self.view.failures_tolerated(), usize::min)).unwrap_or(u32::MAX)
     }
 }
 

@@ -38,7 +38,11 @@ impl Admin {
             "Cluster version: 1 has the rules of release 3.4.",
             u32::from(self.view.version().0),
         );
-        into.gauge("muster_failures_tolerated", "Voters that may yet fail.", self.view.failures_tolerated());
+        into.gauge(
+            "muster_failures_tolerated",
+            "Nodes that may yet fail in both keyspaces.",
+            self.failures_tolerated(),
+        );
         let lag = |matched: Option<u64>| raft.last_log_index.saturating_sub(matched.unwrap_or(0));
         let lags = self.view.matched().into_iter().map(|(id, matched)| (id, lag(matched)));
         into.gauges("muster_replica_lag_entries", "Entries a replica is behind; on the leader.", "member", lags);

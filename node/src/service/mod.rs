@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod backup;
 pub mod kv;
+pub mod lifecycle;
 pub mod lock;
 mod metrics;
 pub(crate) mod ring;

@@ -69,6 +69,10 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
     if recovery::is_unfinished(&flags.data_dir) {
         recovery::finish_before_start(&flags.data_dir)?;
     }
+    if flags.leave_on_stop && Identity::exists(&flags.data_dir) && Identity::open(&flags.data_dir, false)?.has_left() {
+        info!("this node has left its cluster, so it joins again as a new node");
+        set_aside(&flags, set_aside::set_aside)?;
+    }
     loop {
         muster_listener::can_open(1)?;
         let threads = engine_threads();
@@ -77,7 +81,8 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
         runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP } else { RESTART });
         match end? {
             End::Stopped => return Ok(()),
-            End::Left => info!("this node was removed from its cluster"),
+            // The next run reports that.
+            End::Left => {}
             End::RolledBack => set_aside(&flags, set_aside::set_aside)?,
             End::Reopen => info!("the disk has space again: the node opens its data dir again"),
         }
@@ -170,13 +175,27 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     }
     info!("ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}", flags.name);
 
-    let end = tokio::select! {
-        end = parts.run() => end,
-        name = asked_to_stop(&mut stop) => {
+    let mut was_asked = false;
+    let asked = async {
+        let name = asked_to_stop(&mut stop).await;
+        was_asked = true;
+        if !flags.leave_on_stop {
             info!("{name}: stopping; another one stops at once");
-            Ok(End::Stopped)
+            return Ok(End::Stopped);
+        }
+        info!("{name}: leaving the cluster; after another one, this node stops and stays a member");
+        tokio::select! {
+            end = parts.leave() => end,
+            _ = asked_to_stop(&mut stop) => Ok(End::Stopped),
         }
     };
+    let end = tokio::select! {
+        end = parts.run() => end,
+        end = asked => end,
+    };
+    if matches!(end, Ok(End::Left)) {
+        info!("this node was removed from its cluster");
+    }
     let stopping = async {
         if end.is_ok() {
             replication.step_aside().await;
@@ -194,7 +213,7 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         () = stopping => info!("stopped"),
         _ = asked_to_stop(&mut stop) => warn!("stopped without waiting for requests in flight"),
     }
-    end
+    if was_asked { end.map(|_| End::Stopped) } else { end }
 }
 
 /// The keys of `--keys-file`.

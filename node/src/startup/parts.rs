@@ -23,6 +23,7 @@ use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
+use crate::service::lifecycle::Lifecycle;
 #[cfg(simulated)]
 pub use crate::service::ring::BrokenRule;
 #[cfg(simulated)]
@@ -115,6 +116,8 @@ pub struct Parts {
     pub(crate) ring: RunningRing,
     /// The engine.
     pub replication: Arc<Replication>,
+    /// Takes over from absent nodes, and leaves.
+    pub lifecycle: Arc<Lifecycle>,
     /// The service behind `/cluster`.
     pub(crate) admin: Arc<Admin>,
     /// Gossip.
@@ -154,18 +157,16 @@ impl Parts {
         let replication =
             Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
-        let ring = Ring::start(
-            replication.view.clone(),
-            keyspace.clone(),
-            storage.clone(),
-            replication.peers.clone(),
-            flags,
-            gossip.members.clone(),
-        );
+        let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
+        let card = gossip.own.clone();
+        let lifecycle = Lifecycle::new(context.clone(), card, replication.clone(), keyspace.clone(), storage.clone());
+        let lifecycle = Arc::new(lifecycle);
         let (waits_for, waiting) = watch::channel(None);
         let admin = Admin {
             name: flags.name.clone(),
             keyspace: keyspace.clone(),
+            ring: ring.ring.clone(),
+            lifecycle: lifecycle.clone(),
             view: replication.view.clone(),
             replication: replication.clone(),
             storage: storage.clone(),
@@ -187,13 +188,36 @@ impl Parts {
         joining.accept(incoming);
         let id = joining.gossip.cluster.id();
         let gossip = joining.gossip.cluster.clone();
-        Ok(Self { id, keyspace, ring, replication, admin: Arc::new(admin), gossip, joining })
+        Ok(Self { id, keyspace, ring, replication, lifecycle, admin: Arc::new(admin), gossip, joining })
     }
 
     /// The ring keyspace without HTTP.
     #[cfg(simulated)]
     pub fn simulated_ring(&self) -> SimulatedRing {
         SimulatedRing(self.ring.ring.clone())
+    }
+
+    /// The failed checks of `/readyz`, without HTTP.
+    #[cfg(simulated)]
+    pub fn why_not_ready(&self) -> Vec<String> {
+        self.admin.health_checks().into_values().filter(|check| !check.ok).map(|check| check.message).collect()
+    }
+
+    /// Leaves the cluster for good, see [`Lifecycle::leave`]. [`Self::run`] must go on meanwhile.
+    ///
+    /// # Errors
+    /// When the node has left, but cannot note that on its disk.
+    pub async fn leave(&self) -> Result<End, StartError> {
+        if let Err(why) = self.lifecycle.leave().await {
+            log::warn!("this node has not left its cluster, so keep its data: {why}");
+            return Ok(End::Stopped);
+        }
+        self.note_left().await
+    }
+
+    async fn note_left(&self) -> Result<End, StartError> {
+        self.joining.context.with_identity(|identity| identity.set_left()).await?;
+        Ok(End::Left)
     }
 
     /// Founds or joins a cluster, and returns when the node has to stop. May be called once.
@@ -204,12 +228,14 @@ impl Parts {
         // `wait_for` returns a lock. Kept while `left` is written, it would block all that read the eligibility.
         let until =
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
+        let taking_over = async {
+            self.lifecycle.take_over().await;
+            std::future::pending().await
+        };
         tokio::select! {
             error = self.joining.run() => Err(error),
-            Ok(()) = until(|now| now.removed) => {
-                self.joining.context.with_identity(|identity| identity.set_left()).await?;
-                Ok(End::Left)
-            }
+            never = taking_over => never,
+            Ok(()) = until(|now| now.removed) => self.note_left().await,
             Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
             failure = self.ring.ring.failed() => match failure.is_full {

@@ -51,11 +51,12 @@ use self::canary::Canary;
 use self::log::{Log, LogOptions};
 use self::ring::{Failure, RingMember, RingStore};
 use self::state::{State, StateError};
+use crate::model::ClusterVersion;
 
 /// The format of the data dir as a whole, at cluster version 0. Release 3.3 can still open it.
 const FORMAT: u16 = 4;
-/// The format from cluster version 1 on. Releases before 3.4 refuse it, because they cannot read the log.
-const NEWEST_FORMAT: u16 = 5;
+/// Each cluster version raises the format by one, so that older releases refuse data that they cannot read.
+const NEWEST_FORMAT: u16 = FORMAT + ClusterVersion::NEWEST.0;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;
@@ -508,12 +509,13 @@ struct Format {
 }
 
 impl Format {
-    /// Changes to [`NEWEST_FORMAT`]. That is on the disk when this returns.
-    fn raise(&self) -> Result<(), OpenError> {
+    /// Changes to the format of a cluster version. That is on the disk when this returns.
+    fn raise(&self, version: ClusterVersion) -> Result<(), OpenError> {
+        let format = FORMAT + version.0;
         let mut file = self.file.lock();
-        if file.format < NEWEST_FORMAT {
-            in_place(|| write_format(&self.dir, NEWEST_FORMAT, file.cluster_id))?;
-            file.format = NEWEST_FORMAT;
+        if file.format < format {
+            in_place(|| write_format(&self.dir, format, file.cluster_id))?;
+            file.format = format;
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ fn a_missing_log_is_refused() {
 fn a_newer_format_and_a_damaged_format_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(Storage::open(dir.path(), &options()).unwrap());
-    std::fs::write(dir.path().join("format"), r#"{"format":6,"cluster_id":{"of":"another shape"}}"#).unwrap();
+    std::fs::write(dir.path().join("format"), r#"{"format":99,"cluster_id":{"of":"another shape"}}"#).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Newer(_)));
     std::fs::write(dir.path().join("format"), "nonsense").unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Damaged(_)));

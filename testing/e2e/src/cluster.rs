@@ -256,7 +256,7 @@ impl Cluster {
                 members.members.iter().filter(|m| m.state == MemberState::Alive).map(|m| m.id).collect();
             let voters: BTreeSet<Uuid> = status.voters.iter().map(|voter| voter.id).collect();
             views.insert((members.cluster_id, members.leader, alive, voters));
-            tolerated = tolerated.min(status.failures_tolerated as usize);
+            tolerated = tolerated.min(status.spare_voters());
         }
         let mut views = views.into_iter();
         let (Some((cluster_id, leader, alive, voters)), None) = (views.next(), views.next()) else {

@@ -192,7 +192,7 @@ async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
     .await;
     eventually("the doctor reports the dead voter", SOON, async || {
         let ill = at(&cluster, 0, &["doctor"]).await;
-        ill.out.contains("n3 is dead and still counted as a voter").then_some(())
+        ill.out.contains("n3 is down and still counted as a voter").then_some(())
     })
     .await;
     at(&cluster, 0, &["remove", "n3"]).await.exits(0);

@@ -405,10 +405,10 @@ impl Report {
         let gone: Vec<String> = gone.map(|voter| self.name(voter.id)).collect();
         if !gone.is_empty() {
             let what = match gone.len() {
-                1 => format!("{} is dead and still counted as a voter", gone[0]),
-                _ => format!("{} are dead and still counted as voters", gone.join(", ")),
+                1 => format!("{} is down and still counted as a voter", gone[0]),
+                _ => format!("{} are down and still counted as voters", gone.join(", ")),
             };
-            let advice = "Bring it back, or start a new node, which replaces a dead voter after `replace-after`. If it is gone for good, use `muster remove`.";
+            let advice = "While there is a leader, a learner takes the vote within 30 s. Without a learner, bring the node back or start a new one.";
             self.add(Level::Warning, what, advice);
         }
         if best.leader.is_none() {
@@ -416,7 +416,7 @@ impl Report {
         }
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
-        let spare = up.saturating_sub(voters / 2 + 1).min(best.failures_tolerated as usize);
+        let spare = up.saturating_sub(voters / 2 + 1).min(best.spare_voters());
         match (voters, spare) {
             (0, _) => {}
             (1, _) => self.add(
@@ -428,12 +428,57 @@ impl Report {
                 Level::Warning,
                 format!("no failure is tolerated now: {up} of {voters} voters are up"),
                 match (up < voters, voters) {
+                    (true, _) if best.learners.iter().any(|learner| self.is_up(learner.id)) => {
+                        "A learner takes a vote as soon as it has caught up."
+                    }
                     (true, _) => "Bring the others back, or start another node.",
                     (false, 2) => "Start another node: three voters tolerate one failure.",
                     (false, _) => "Some voters cannot reach each other, or the set of voters is just changing.",
                 },
             ),
-            _ => self.add(Level::Note, format!("{up} of {voters} voters are up; {spare} of them may fail now"), ""),
+            _ => {
+                let ring = match best.failures_tolerated as usize {
+                    both if both < spare => format!(", but the ring tolerates {both}"),
+                    _ => String::new(),
+                };
+                self.add(
+                    Level::Note,
+                    format!("{up} of {voters} voters are up; {spare} of them may fail now{ring}"),
+                    "",
+                );
+            }
+        }
+        self.zones(best, evidence);
+    }
+
+    fn zones(&mut self, status: &Status, evidence: &Evidence) {
+        let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
+        let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
+        let ring_needs = survey::ring(&evidence.nodes).unwrap_or_default().needed_zones;
+        let votes = |member: &Member| status.voters.iter().any(|voter| voter.id == member.id);
+        let mut spare = Vec::new();
+        let mut needed = Vec::new();
+        for zone in &zones {
+            let left = up.iter().filter(|member| member.zone != **zone && votes(member)).count();
+            match (left * 2 > status.voters.len(), !ring_needs.contains(zone)) {
+                (true, true) => spare.push(zone.to_string()),
+                (true, false) => needed.push(format!("{zone} (the ring)")),
+                (false, true) => needed.push(format!("{zone} (/kv)")),
+                (false, false) => needed.push(format!("{zone} (/kv and the ring)")),
+            }
+        }
+        let (level, advice) = match zones.len() {
+            ..=1 => (Level::Note, "It takes three zones to survive the loss of one."),
+            2 => (Level::Warning, "It takes three zones to survive the loss of one. Start nodes in another zone."),
+            _ => {
+                (Level::Warning, "Votes and slots spread by themselves. Bring back or replace the nodes that are down.")
+            }
+        };
+        if !needed.is_empty() {
+            self.add(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
+        }
+        if !spare.is_empty() {
+            self.add(Level::Note, format!("any one of these zones may fail now: {}", spare.join(", ")), "");
         }
     }
 

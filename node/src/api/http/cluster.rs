@@ -9,6 +9,8 @@ use futures_util::StreamExt;
 #[cfg(test)]
 use muster_api::cluster::{Activity, Config, Leader, Members, State, Status};
 use muster_api::cluster::{ConfigValue, Revision, Transfer};
+#[cfg(test)]
+use muster_api::health::Check;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
@@ -78,6 +80,18 @@ pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<Http
 pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
     Ok(answer::ok(&app.admin.status()))
+}
+
+/// Say whether another node may stop.
+///
+/// This node asks all members. `ok` means that both keyspaces would survive the loss of any one node with its disk.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/safe-to-stop", tag = "cluster", operation_id = "safeToStop",
+    responses((status = 200, body = Check, description = "The answer, with its reason."), BadRequest, Overloaded),
+))]
+pub(super) async fn safe_to_stop(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    Ok(answer::ok(&app.admin.lifecycle.safe_to_stop().await))
 }
 
 /// The last ten minutes of this node.
@@ -201,7 +215,7 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
 
 /// Remove a live member for good.
 ///
-/// Refused with 409 if the remaining voters would have no majority.
+/// Refused with 409 if the remaining voters would have no majority, or if other nodes cannot take its data of the ring.
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/members/{id}/leave", tag = "cluster", operation_id = "leave",
     params(("id" = Uuid, Path, description = "The member."), params::Timeout),
@@ -224,7 +238,7 @@ pub(super) async fn leave(
 
 /// Remove a dead member for good.
 ///
-/// Refused with 409 if the member is alive, or if the live voters are no majority before or after.
+/// Refused with 409 if the member is alive, or if the voters or a slot of the ring would have no majority without it.
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/members/{id}/remove", tag = "cluster", operation_id = "remove",
     params(("id" = Uuid, Path, description = "The member."), params::Timeout),

@@ -73,13 +73,10 @@ pub(super) async fn live_check(request: &HttpRequest) -> Result<HttpResponse, Ap
 ))]
 pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut checks = app.admin.health_checks();
-    let http = match app.stopping.load(Ordering::Relaxed) {
-        false => passed("the node accepts requests"),
-        true => failed("the node is stopping; use another one"),
-    };
+    let http = accepts_requests(app);
     checks.insert("http".to_owned(), http.clone());
     let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::of(checks) };
-    let local_reads = app.keyspace.has_data().map_or_else(failed, |()| http);
+    let local_reads = app.keyspace.has_data().map_or_else(Check::failed, |()| http);
     readiness(request, &health, &local_reads)
 }
 
@@ -87,7 +84,9 @@ pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpR
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/readyz/{check}", tag = "operation", operation_id = "readyCheck",
     params(
-        ("check" = inline(params::ReadyCheck), Path, description = "The check. See docs/guide/etcd.md."),
+        ("check" = inline(params::ReadyCheck), Path,
+            description = "`ring` checks that this node can serve all keys of `/d`. For the others, see \
+                docs/guide/etcd.md."),
         params::Verbose,
     ),
     responses(
@@ -98,7 +97,20 @@ pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpR
     ),
 ))]
 pub(super) async fn ready_check(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    // The ring needs no leader, so its check is not a part of `/readyz`.
+    if let Some(probe) = EtcdProbe::parse(request)?.filter(|probe| probe.only == Some("ring")) {
+        let http = accepts_requests(app);
+        let check = if http.ok { app.admin.check_ring() } else { http };
+        return probe.answer(vec![("ring", Some(&check))]);
+    }
     ready(app, request).await
+}
+
+fn accepts_requests(app: &AppState) -> Check {
+    match app.stopping.load(Ordering::Relaxed) {
+        false => Check::passed("the node accepts requests"),
+        true => Check::failed("the node is stopping; use another one"),
+    }
 }
 
 /// The answers of a node that has left its cluster for good.
@@ -106,8 +118,8 @@ pub(super) fn has_left(request: &HttpRequest, why: &str) -> Result<HttpResponse,
     match Route::of(request.path()) {
         Some((Route::Live | Route::LiveCheck, _)) => liveness(request),
         Some((Route::Ready | Route::ReadyCheck, _)) => {
-            let health = Health::of(Checks::from([("cluster".to_owned(), failed(why))]));
-            readiness(request, &health, &failed(why))
+            let health = Health::of(Checks::from([("cluster".to_owned(), Check::failed(why))]));
+            readiness(request, &health, &Check::failed(why))
         }
         _ => Err(AdminError::NotReady(why.to_owned()).into()),
     }
@@ -115,7 +127,7 @@ pub(super) fn has_left(request: &HttpRequest, why: &str) -> Result<HttpResponse,
 
 /// Orchestrators restart a process that fails this check, so it checks nothing that a restart would not repair.
 fn liveness(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    let check = passed("the node answers requests");
+    let check = Check::passed("the node answers requests");
     match EtcdProbe::parse(request)? {
         Some(probe) => probe.answer(vec![("serializable_read", Some(&check))]),
         None => Ok(json(&Health::of(Checks::from([("http".to_owned(), check)])))),
@@ -180,14 +192,6 @@ impl<'a> EtcdProbe<'a> {
         };
         Ok(HttpResponse::build(status(is_ok)).content_type("text/plain; charset=utf-8").body(text))
     }
-}
-
-fn passed(message: &str) -> Check {
-    Check { ok: true, message: message.to_owned() }
-}
-
-fn failed(why: impl ToString) -> Check {
-    Check { ok: false, message: why.to_string() }
 }
 
 fn json(health: &Health) -> HttpResponse {

@@ -71,8 +71,8 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
 
 /// Forget the ring's data of a member that is gone for good.
 ///
-/// The owners can then remove old deletes that it has not received. Refused with 409 if the member is alive or still
-/// belongs to the cluster. Without `force`, also refused while it owns slots. After 30 days, the cluster does this by
+/// The owners can then remove old deletes that it has not received. Refused with 409 if the member is alive. Without
+/// `force`, also refused while it belongs to the cluster or owns slots. After 30 days, the cluster does this by
 /// itself.
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/ring/{id}/forget", tag = "cluster", operation_id = "forgetRingMember",
@@ -93,7 +93,7 @@ pub(super) async fn forget(
     let id = cluster::member(id)?;
     let (timeout, Forget { force }) = cluster::arguments(app, request, payload, &["force"]).await?;
     let caller = caller(request);
-    let forgotten = app.admin.forget(&app.ring, id, force, &caller.author, timeout);
+    let forgotten = app.admin.forget(id, force, &caller.author, timeout);
     caller.audit(format!("forget the ring's data of {id}"), forgotten).await?;
     Ok(answer::ok(&overview(app).await?))
 }
@@ -147,7 +147,9 @@ async fn overview(app: &AppState) -> Result<Ring, RingError> {
         return Ok(Ring::default());
     }
     let is_alive = |node| app.ring.live_id(&layout, node).is_some();
-    let spares: Vec<Option<usize>> = layout.slots.iter().map(|slot| slot.spare(is_alive)).collect();
+    let spares = app.ring.spares();
+    let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
+    zones.retain(|zone| !zone.is_empty() && app.ring.spares_without(|member| member.zone == *zone).contains(&None));
     let target = layout.target();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
         slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
@@ -177,6 +179,7 @@ async fn overview(app: &AppState) -> Result<Ring, RingError> {
         unchanged_ms: whole(app.ring.unchanged_for()),
         unavailable: spares.iter().filter(|spare| spare.is_none()).count(),
         failures_tolerated: spares.into_iter().min().flatten().unwrap_or_default(),
+        needed_zones: zones.into_iter().map(str::to_owned).collect(),
         kept_deletes: None,
         horizon_ms: milliseconds(layout.horizon),
         nodes: nodes.collect(),

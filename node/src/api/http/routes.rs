@@ -124,6 +124,7 @@ routes! {
     Leader "/cluster/leader" { GET | HEAD by User => cluster::leader(app, request), }
     Transfer "/cluster/leader/transfer" { POST by Root => cluster::transfer(app, request, payload), }
     Status "/cluster/status" { GET | HEAD by User => cluster::status(app, request), }
+    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User => cluster::safe_to_stop(app, request), }
     Activity "/cluster/activity" { GET | HEAD by User => cluster::activity(app, request), }
     Config "/cluster/config" { GET | HEAD by User => cluster::config(app, request), }
     ConfigValue "/cluster/config/{name}" { PUT by Root => cluster::set_config(app, request, payload, part), }

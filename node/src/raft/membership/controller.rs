@@ -10,9 +10,13 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
+use super::probation::Probations;
 use super::rules::{self, CAUGHT_UP, Life, MembershipChange, View};
 use crate::members::roster::Roster;
 use crate::model::settings;
+use crate::raft::read_index::ReadIndex;
+use crate::raft::roll_call::RollCall;
+use crate::raft::transfer::Transfer;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, Call, Calls};
@@ -22,135 +26,215 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a change may take. The next look shows what became of it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Since when each node has been dead, or caught up, as this leader saw it. A new leader starts over, which only delays
-/// changes.
-#[derive(Default)]
-struct Memory {
-    dead: BTreeMap<Uuid, Instant>,
-    caught_up: BTreeMap<Uuid, Instant>,
+/// Watches the members, and changes their roles while this node leads.
+pub(in crate::raft) struct Controller {
+    cluster: Arc<ClusterView>,
+    roll_call: RollCall,
+    transfer: Transfer,
+    reads: ReadIndex,
+    /// Since when each node has been absent, as this leader saw it. A new leader starts over, which only delays changes.
+    absent: Streaks,
+    /// Since when each replica has kept up with the log, in the same way.
+    caught_up: Streaks,
+    probations: Probations,
+    last_voters: BTreeSet<Uuid>,
+    last_leader: Option<Uuid>,
     /// The last refusal that was logged. A refused change is tried again at each look.
     refused: String,
 }
 
-/// Runs until the node stops.
-pub(in crate::raft) async fn run(cluster: Arc<ClusterView>, calls: Calls) {
-    let mut leadership = cluster.leadership();
-    let mut roster = cluster.roster.clone();
-    let mut configuration = cluster.configuration();
-    let mut memory = Memory::default();
-    loop {
-        let leads = leadership.borrow().leader == Some(cluster.me());
-        let goes_on = tokio::select! {
-            changed = leadership.changed() => changed.is_ok(),
-            changed = roster.changed() => changed.is_ok(),
-            changed = configuration.changed() => changed.is_ok(),
-            () = tokio::time::sleep(POLL_INTERVAL), if leads => true,
-        };
-        if !goes_on {
-            return;
+/// For each node, since when a condition has held.
+#[derive(Default)]
+struct Streaks(BTreeMap<Uuid, Instant>);
+
+impl Streaks {
+    /// Notes whether the condition holds now, and returns for how long it has held.
+    fn note(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
+        if !holds {
+            self.0.remove(&id);
+            return None;
         }
-        // A node that must not campaign changes nothing, even if the engine believes that it still leads.
-        if leadership.borrow().leader != Some(cluster.me()) || !cluster.eligibility.borrow().may_campaign {
-            memory = Memory::default();
-            continue;
-        }
-        if let Some(change) = rules::next_change(&look(&cluster, &mut memory)) {
-            make(&cluster, change, &mut memory.refused).await;
-        }
-        remind_removed(&cluster, &calls);
+        Some(self.0.entry(id).or_insert_with(Instant::now).elapsed())
     }
 }
 
-fn look(cluster: &ClusterView, memory: &mut Memory) -> View {
-    let now = Instant::now();
-    let metrics = cluster.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let membership = metrics.membership_config.membership();
-    let last = metrics.last_log_index.unwrap_or(0);
-    let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
-    let matched = |id: &Uuid| {
-        let replication = metrics.replication.as_ref()?;
-        replication.get(&NodeId(*id)).copied().flatten().map(|log_id| log_id.index)
-    };
-    let silent_for = |id: &Uuid| {
-        let heartbeat = metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(&NodeId(*id)).copied().flatten());
-        heartbeat.map_or(Duration::MAX, |at| at.elapsed())
-    };
-    // Gossip still sees a node that has just died. If that node got a vote, the cluster could lose its majority for
-    // good.
-    let lag = |id: &Uuid| matched(id).filter(|_| silent_for(id) < cluster.lately / 2).map(|at| last.saturating_sub(at));
-    // A removed learner only hands off its data of the ring, and gets no vote.
-    let lag = |id: &Uuid| lag(id).filter(|_| !cluster.is_removed(*id));
-    let learners: BTreeMap<Uuid, Option<u64>> =
-        membership.learner_ids().map(Uuid::from).map(|id| (id, lag(&id))).collect();
-    let caught_up = learners.iter().filter(|(_, lag)| lag.is_some_and(|lag| lag <= CAUGHT_UP));
-    memory.caught_up = caught_up.map(|(id, _)| (*id, memory.caught_up.get(id).copied().unwrap_or(now))).collect();
-
-    let roster = cluster.roster();
-    let configuration = cluster.configuration.borrow().clone();
-    let known = roster.members.keys().chain(&voters).chain(learners.keys()).copied().collect::<BTreeSet<Uuid>>();
-    let mut nodes = BTreeMap::new();
-    for id in known {
-        let entry = roster.members.get(&id);
-        // For a voter, only its acknowledgements count. Gossip takes seconds to notice a death, and in the meantime the
-        // controller could add one voter too many.
-        let gossip_says = !voters.contains(&id) && entry.is_some_and(|entry| entry.state == MemberState::Alive);
-        let silent_for = silent_for(&id);
-        let alive = id == cluster.me() || silent_for < cluster.lately || gossip_says;
-        // Only acknowledgements show a voter's death, too: a node whose disk hangs still answers gossip.
-        let gone = voters.contains(&id) || entry.is_none_or(|entry| !entry.state.is_live());
-        let life = if alive {
-            memory.dead.remove(&id);
-            Life::Alive
-        } else if gone {
-            Life::Dead(now.duration_since(*memory.dead.entry(id).or_insert(now)))
-        } else {
-            Life::Doubtful
-        };
-        let elsewhere = entry.is_some_and(|entry| entry.card.is_of_another(cluster.cluster_id()));
-        let duplicate = entry.is_some_and(|entry| entry.duplicate);
-        // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
-        let failed = id != cluster.me() && entry.is_none_or(|entry| !entry.state.is_live());
-        let removed = if failed { cluster.is_removed(id) } else { cluster.may_go(id) };
-        // If two nodes run under one identity, neither is added as long as both run. A member is not removed for that,
-        // and nothing that gossip says costs a voter its vote.
-        let may_join = !duplicate && entry.is_none_or(|entry| !entry.card.is_outdated());
-        let eligible = !removed && (voters.contains(&id) || !elsewhere && (learners.contains_key(&id) || may_join));
-        let caught_up_for = memory.caught_up.get(&id).map_or(Duration::ZERO, |since| now.duration_since(*since));
-        nodes.insert(id, rules::Node { life, eligible, caught_up_for, silent_for });
+impl Controller {
+    pub(in crate::raft) fn new(roll_call: RollCall, transfer: Transfer, reads: ReadIndex) -> Self {
+        Self {
+            cluster: transfer.view.clone(),
+            roll_call,
+            transfer,
+            reads,
+            absent: Streaks::default(),
+            caught_up: Streaks::default(),
+            probations: Probations::default(),
+            last_voters: BTreeSet::new(),
+            last_leader: None,
+            refused: String::new(),
+        }
     }
-    View {
-        leader: cluster.me(),
-        joint: membership.get_joint_config().len() > 1,
-        voters,
-        learners,
-        nodes,
-        wanted_voters: settings::voters(&configuration),
-        replace_after: settings::replace_after(&configuration),
-    }
-}
 
-async fn make(cluster: &ClusterView, change: MembershipChange, refused: &mut String) {
-    let roster = cluster.roster();
-    let node = |id: &Uuid| (NodeId(*id), Node { name: roster.name(*id) });
-    let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
-    let members = match &change {
-        MembershipChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
-        MembershipChange::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
-        MembershipChange::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
-        MembershipChange::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(ids(voters)),
-    };
-    let told = describe(&change, &roster);
-    match timeout(CHANGE_TIMEOUT, cluster.raft.change_membership(members, true)).await {
-        Ok(Ok(_)) => log::info!("{told}"),
-        Ok(Err(error)) => {
-            let why = format!("not yet done: {told}: {error}");
-            if *refused != why {
-                log::info!("{why}");
-                *refused = why;
+    /// Runs until the node stops.
+    pub(in crate::raft) async fn run(mut self) {
+        let cluster = self.cluster.clone();
+        let mut leadership = cluster.leadership();
+        let mut roster = cluster.roster.clone();
+        let mut configuration = cluster.configuration();
+        loop {
+            let leads = leadership.borrow().leader == Some(cluster.me());
+            let goes_on = tokio::select! {
+                changed = leadership.changed() => changed.is_ok(),
+                changed = roster.changed() => changed.is_ok(),
+                changed = configuration.changed() => changed.is_ok(),
+                () = cluster.replicas_changed() => true,
+                () = tokio::time::sleep(POLL_INTERVAL), if leads => true,
+            };
+            if !goes_on {
+                return;
+            }
+            self.note_losses();
+            // A node that must not campaign changes nothing, even if the engine believes that it still leads.
+            if leadership.borrow().leader != Some(cluster.me()) || !cluster.eligibility.borrow().may_campaign {
+                self.absent = Streaks::default();
+                self.caught_up = Streaks::default();
+                continue;
+            }
+            let view = self.look();
+            if let Some(change) = rules::next_change(&view) {
+                let result = self.make(&view, &change).await;
+                self.log(&change, result);
+            }
+            remind_removed(&cluster, &self.roll_call.calls);
+        }
+    }
+
+    /// Notes the nodes that have lost their votes, or the leadership that their priority gave them.
+    fn note_losses(&mut self) {
+        let roster = self.cluster.roster();
+        let priority = |id: Option<Uuid>| Some(roster.members.get(&id?)?.card.priority);
+        let voters = self.cluster.voters();
+        let leader = self.cluster.leadership.borrow().leader.or(self.last_leader);
+        let deposed = self.last_leader.filter(|_| priority(self.last_leader) > priority(leader));
+        // A node that catches up sees the changes of the past.
+        if self.reads.has_caught_up() {
+            for id in self.last_voters.difference(&voters).chain(&deposed) {
+                self.probations.note_loss(*id, Instant::now());
             }
         }
-        Err(_) => log::warn!("not committed within {CHANGE_TIMEOUT:?}: {told}"),
+        self.last_voters = voters;
+        self.last_leader = leader;
+    }
+
+    fn look(&mut self) -> View {
+        let cluster = &self.cluster;
+        let now = Instant::now();
+        let metrics = cluster.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
+        let learners: BTreeSet<Uuid> = membership.learner_ids().map(Uuid::from).collect();
+        let lag = |id: Uuid| {
+            let matched = (*metrics.replication.as_ref()?.get(&NodeId(id))?)?;
+            Some(metrics.last_log_index?.saturating_sub(matched.index))
+        };
+        let last_answer = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
+
+        let roster = cluster.roster();
+        let known: BTreeSet<Uuid> = roster.members.keys().chain(&voters).chain(&learners).copied().collect();
+        self.absent.0.retain(|id, _| known.contains(id));
+        let mut nodes = BTreeMap::new();
+        for id in known {
+            let entry = roster.members.get(&id);
+            let state = entry.map_or(MemberState::Failed, |entry| entry.state);
+            let card = entry.map(|entry| entry.card.clone()).unwrap_or_default();
+            let silent_for = last_answer(id).map_or(Duration::MAX, |at| at.elapsed());
+            let has_stopped = state == MemberState::Left;
+            let answers = silent_for < if has_stopped { cluster.lately / 2 } else { cluster.lately };
+            // For a voter, only its acknowledgements count: a node whose disk hangs still answers gossip.
+            let is_alive = id == cluster.me() || answers || !voters.contains(&id) && state == MemberState::Alive;
+            let life = match self.absent.note(id, !is_alive) {
+                None => Life::Alive,
+                Some(time) if has_stopped => Life::Stopped(time),
+                Some(time) => Life::Silent(time),
+            };
+            if !is_alive {
+                self.probations.note_absence(id, now);
+            }
+            // A departing node only hands off its data of the ring, and gets no new role.
+            let keeps_up = answers && lag(id).is_some_and(|lag| lag <= CAUGHT_UP) && !cluster.is_departing(id);
+            // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
+            let removed =
+                if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };
+            // If two nodes run under one identity, neither is added as long as both run. A member is not removed for
+            // that, and nothing that gossip says costs a voter its vote.
+            let may_join = entry.is_none_or(|entry| !entry.duplicate && !card.is_outdated());
+            let may_learn = !card.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
+            let node = rules::Node {
+                life,
+                eligible: !removed && (voters.contains(&id) || may_learn),
+                caught_up_for: self.caught_up.note(id, keeps_up),
+                probation: self.probations.of(id, now),
+                is_full: cluster.full_disks.is_full(id),
+                zone: card.zone,
+                priority: card.priority,
+            };
+            nodes.insert(id, node);
+        }
+        let configuration = cluster.configuration.borrow().clone();
+        View {
+            leader: cluster.me(),
+            joint: membership.get_joint_config().len() > 1,
+            voters,
+            learners,
+            nodes,
+            wanted_voters: settings::voters(&configuration),
+            replace_after: settings::replace_after(&configuration),
+        }
+    }
+
+    /// The error says why the change is not done yet.
+    async fn make(&mut self, view: &View, change: &MembershipChange) -> Result<(), String> {
+        let roster = self.cluster.roster();
+        let node = |id: &Uuid| (NodeId(*id), Node { name: roster.name(*id) });
+        let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
+        let members = match change {
+            MembershipChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MembershipChange::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
+            MembershipChange::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
+            MembershipChange::SetVoters(voters) => {
+                // A node that has just died still seems alive. With its vote, the cluster could lose its majority.
+                let expected = view.alive(voters);
+                let present = self.roll_call.ask(&expected).await;
+                if let Some(silent) = expected.iter().find(|id| !present.contains_key(id)) {
+                    return Err(format!("{} does not answer", roster.name(*silent)));
+                }
+                ChangeMembers::ReplaceAllVoters(ids(voters))
+            }
+            MembershipChange::HandOver(to) => return self.hand_over(*to).await,
+        };
+        match timeout(CHANGE_TIMEOUT, self.cluster.raft.change_membership(members, true)).await {
+            Ok(changed) => changed.map(drop).map_err(|error| error.to_string()),
+            Err(_) => Err(format!("it was not committed within {CHANGE_TIMEOUT:?}")),
+        }
+    }
+
+    async fn hand_over(&mut self, to: Uuid) -> Result<(), String> {
+        let result = self.transfer.hand_over(Some(to), Instant::now() + CHANGE_TIMEOUT).await;
+        if result.is_err() {
+            // Each attempt pauses the writes.
+            self.caught_up.note(to, false);
+            self.probations.note_loss(to, Instant::now());
+        }
+        result.map_err(|refusal| refusal.to_string())
+    }
+
+    fn log(&mut self, change: &MembershipChange, result: Result<(), String>) {
+        let told = describe(change, &self.cluster.roster());
+        let Err(why) = result else { return log::info!("{told}") };
+        let refused = format!("not yet done: {told}: {why}");
+        if self.refused != refused {
+            log::info!("{refused}");
+            self.refused = refused;
+        }
     }
 }
 
@@ -161,6 +245,7 @@ fn describe(change: &MembershipChange, roster: &Roster) -> String {
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
         MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
+        MembershipChange::HandOver(to) => format!("{} leads, because its priority is higher", roster.name(*to)),
     }
 }
 

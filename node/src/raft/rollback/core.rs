@@ -45,6 +45,8 @@ pub struct Eligibility {
     waits_for: String,
     /// Other voters that must not vote, by their last answers. This node asks them while there is no leader.
     pub(in crate::raft) barred: BTreeSet<Uuid>,
+    /// The voters of a later membership than this node knows, by the same answers.
+    pub(in crate::raft) later_voters: Option<BTreeSet<Uuid>>,
     /// Without this node and those, no majority is left to elect a leader.
     leaves_no_majority: bool,
     /// Its disk was rolled back, and the cluster has a leader without it: the data can be set aside.
@@ -61,6 +63,7 @@ impl Default for Eligibility {
             disqualification: None,
             waits_for: "this node has just started".to_owned(),
             barred: BTreeSet::new(),
+            later_voters: None,
             leaves_no_majority: false,
             replaceable: false,
             removed: false,
@@ -178,6 +181,7 @@ impl Core {
 
     fn answered(&mut self, now: Instant, round: &Round) {
         self.eligibility.barred = barred(round);
+        self.eligibility.later_voters = Some(round.latest_voters()).filter(|latest| *latest != round.voters);
         self.eligibility.leaves_no_majority = leaves_no_majority(round);
         match self.eligibility.disqualification {
             Some(Disqualification::RolledBack(_)) => self.eligibility.replaceable |= goes_on_without(round),

@@ -201,17 +201,16 @@ impl Guard {
         let view = &self.context.view;
         self.handle(Input::Voting { stamp: self.stamp() });
         self.count_full_disks();
-        if !view.voters().contains(&view.me()) {
-            return;
-        }
-        let late = self.replicas().into_iter().filter(|id| !asked.contains(id)).collect();
-        let answers = self.ask(late).await;
-        asked.extend(answers.keys());
-        if self.handle(Input::LateAnswers(&answers)).disqualification.is_none() {
-            self.report(asked).await;
+        if view.voters().contains(&view.me()) {
+            let late = self.replicas().into_iter().filter(|id| !asked.contains(id)).collect();
+            let answers = self.ask(late).await;
+            asked.extend(answers.keys());
+            if self.handle(Input::LateAnswers(&answers)).disqualification.is_none() {
+                self.report(asked).await;
+            }
         }
         if view.leader().is_none() {
-            // The others may be barred from voting. `/readyz` says so.
+            // The others may be barred from voting, or know later voters. `/readyz` says so.
             let round = self.ask_members().await;
             self.handle(Input::Answers(&round));
         }

@@ -63,7 +63,7 @@ pub(super) struct Round {
 
 impl Round {
     /// The voters by the latest membership that is known: from this node's own log, or from an answer.
-    fn latest_voters(&self) -> BTreeSet<Uuid> {
+    pub(super) fn latest_voters(&self) -> BTreeSet<Uuid> {
         let later = self.answers.values().filter(|record| record.membership_index > self.membership_index);
         let latest = later.max_by_key(|record| record.membership_index);
         latest.map_or_else(|| self.voters.clone(), |latest| latest.voters.iter().copied().collect())

@@ -20,7 +20,9 @@ use super::repairer::Repairer;
 use super::shared::RingShared;
 use super::wire::{RingAnswer, RingCall, RingError};
 use super::{COPIES, clock};
+use crate::members::roster::Phase;
 use crate::model::{Author, settings};
+use crate::raft::RollCall;
 use crate::service::kv::Keyspace;
 use crate::storage::state::StateError;
 use crate::storage::{Storage, in_place};
@@ -35,6 +37,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a change may take to be committed. The next poll shows what became of it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time, a silent node counts as absent although it answers gossip. Its disk may hang.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
+
+/// Since when each node has been silent.
+type Silences = BTreeMap<Uuid, Instant>;
 
 /// Proposes layouts, and reports this node's progress to the leader.
 pub(super) struct Planner {
@@ -43,6 +50,7 @@ pub(super) struct Planner {
     storage: Arc<Storage>,
     mover: Arc<Mover>,
     repairer: Arc<Repairer>,
+    roll_call: RollCall,
 }
 
 impl Planner {
@@ -52,8 +60,9 @@ impl Planner {
         storage: Arc<Storage>,
         mover: Arc<Mover>,
         repairer: Arc<Repairer>,
+        roll_call: RollCall,
     ) -> Self {
-        Self { shared, keyspace, storage, mover, repairer }
+        Self { shared, keyspace, storage, mover, repairer, roll_call }
     }
 
     /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
@@ -71,21 +80,17 @@ impl Planner {
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
-        let wanted = self.wanted(&BTreeSet::new());
-        let unknown = self.unknown_members(&wanted);
-        if !unknown.is_empty() {
-            let why = format!(
-                "the ring does not exist yet, and these nodes are away: {}; start or remove them first",
-                unknown.join(", ")
-            );
-            return Err(RingError::NotReady(why));
-        }
+        let view = &self.shared.view;
+        let mut alive = &view.voters() | &view.learners();
+        alive.retain(|id| self.shared.is_alive(*id));
+        let left = || deadline.saturating_duration_since(Instant::now());
+        let present = self.roll_call.ask_within(&alive, left() / 2).await;
+        let wanted = self.wanted(|id| present.contains_key(&id), view.voters());
         let first = Layout { ring: world::uuid(), ..Layout::default() };
         let Some(change) = plan::next_change(&first, &self.outlook(wanted)) else {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
         };
-        let left = deadline.saturating_duration_since(Instant::now());
-        let created = self.keyspace.change_layout(change, &Author::Node, left).await;
+        let created = self.keyspace.change_layout(change, &Author::Node, left()).await;
         // The error is about the write of the layout. A client would take it for the outcome of its own request.
         created.map_err(|_| {
             let why = if self.shared.replica.is_full() {
@@ -97,18 +102,12 @@ impl Planner {
         })
     }
 
-    /// Names of nodes that gossip does not know. The first layout needs their zones.
-    fn unknown_members(&self, wanted: &Wanted) -> Vec<String> {
-        let roster = self.shared.members.borrow();
-        let is_unknown = |id: &Uuid| !roster.members.contains_key(id);
-        wanted.keys().filter(|id| **id != self.shared.me && is_unknown(id)).map(|id| roster.name(*id)).collect()
-    }
-
     /// Runs until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         let mut layout = self.shared.layouts.subscribe();
         let mut last_version = 0;
         let mut last_wanted = Wanted::new();
+        let mut last_absent = BTreeSet::new();
         let mut asked = Instant::now();
         // Whether a node has tombstones. Only then does the leader ask for `settled`, because that costs each node a sync.
         let mut has_tombstones = false;
@@ -125,9 +124,12 @@ impl Planner {
                 silent.clear();
                 continue;
             }
-            let dead = self.dead(&now, &mut silent);
-            let wanted = self.wanted(&dead);
-            let is_unchanged = now.version == last_version && wanted == last_wanted;
+            self.note_silence(&now, &mut silent);
+            let absent = self.absent(&silent);
+            let dead = self.dead(&now, &silent, &absent);
+            let members = now.members.values().rev().filter(|member| member.left.is_none());
+            let wanted = self.wanted(|id| !dead.contains(&id), members.map(|member| member.id));
+            let is_unchanged = now.version == last_version && wanted == last_wanted && absent == last_absent;
             let leaves =
                 |member: &Member| member.left.is_some() && member.may_have_data() && self.shared.is_alive(member.id);
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
@@ -135,6 +137,7 @@ impl Planner {
             }
             let outlook = Outlook {
                 reports: self.reports(&now, has_tombstones).await,
+                absent: absent.clone(),
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
                 } else {
@@ -144,6 +147,7 @@ impl Planner {
             };
             last_version = now.version;
             last_wanted = wanted;
+            last_absent = absent;
             asked = Instant::now();
             has_tombstones = outlook.reports.values().any(|report| report.oldest_tombstone.is_some());
             if let Some(change) = plan::next_change(&now, &outlook)
@@ -154,22 +158,34 @@ impl Planner {
         }
     }
 
-    /// The unreachable members that have been silent for `replace-after`, or have already lost their slots. `silent`
-    /// records when each fell silent. A new leader starts over, which only delays the moves.
-    fn dead(&self, layout: &Layout, silent: &mut BTreeMap<Uuid, Instant>) -> BTreeSet<Uuid> {
-        let ids = layout
-            .members
-            .values()
-            .map(|member| member.id)
-            .filter(|id| *id != self.shared.me && !self.shared.view.reached(*id));
+    /// Records since when each member and replica has not answered this leader. A new leader starts over, which only
+    /// delays the moves.
+    fn note_silence(&self, layout: &Layout, silent: &mut Silences) {
+        let view = &self.shared.view;
+        let ids = layout.members.values().map(|member| member.id).chain(view.voters()).chain(view.learners());
+        let ids = ids.filter(|id| *id != self.shared.me && !view.reached(*id));
         *silent = ids.map(|id| (id, silent.get(&id).copied().unwrap_or_else(Instant::now))).collect();
+    }
+
+    /// The silent nodes that are probably down.
+    fn absent(&self, silent: &Silences) -> BTreeSet<Uuid> {
+        let absent = silent.iter().filter(|(id, since)| !self.shared.is_alive(**id) || since.elapsed() >= MAX_SILENCE);
+        absent.map(|(id, _)| *id).collect()
+    }
+
+    /// The silent nodes that should own no slots. An absent node keeps its slots for `replace-after`, unless a new node
+    /// waits to take its place.
+    fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
-        let has_left = |id| layout.member(id).is_some_and(|member| member.left.is_some());
-        silent
-            .iter()
-            .filter(|(id, since)| since.elapsed() >= replace_after || has_left(**id))
-            .map(|(id, _)| *id)
-            .collect()
+        let roster = self.shared.members.borrow().clone();
+        let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
+        let has_successor = joining.any(|(id, _)| *id == self.shared.me || self.shared.view.reached(*id));
+        let is_dead = |id: Uuid, since: &Instant| match layout.member(id) {
+            None => absent.contains(&id),
+            Some(member) if member.left.is_some() => true,
+            Some(_) => since.elapsed() >= replace_after || has_successor && absent.contains(&id),
+        };
+        silent.iter().filter(|(id, since)| is_dead(**id, since)).map(|(id, _)| *id).collect()
     }
 
     /// Asks all members that may have data.
@@ -223,22 +239,22 @@ impl Planner {
         Ok(report)
     }
 
-    /// The nodes that should own slots: those that replicate the log, because it brings them every layout. A leaving node
-    /// gives its slots to others first. A dead one keeps its slots while there is no other node for their third copies.
-    fn wanted(&self, dead: &BTreeSet<Uuid>) -> Wanted {
+    /// The nodes that should own slots: the live ones that replicate the log, because it brings them every layout. A
+    /// departing node gives its slots to others first. Dead nodes of the `reserve` count while a third copy needs them.
+    fn wanted(&self, is_live: impl Fn(Uuid) -> bool, reserve: impl IntoIterator<Item = Uuid>) -> Wanted {
+        let view = &self.shared.view;
         let layout = self.shared.layout();
-        let roster = self.shared.members.borrow();
+        let roster = self.shared.members.borrow().clone();
         let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| !entry.card.is_outdated()) {
             Some(entry) => entry.card.zone.clone(),
             // Gossip may not know a node that is away. Its slots stay where they are.
             None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
         };
-        let replicas = self.shared.view.voters().into_iter().chain(self.shared.view.learners());
-        let mut wanted: BTreeSet<Uuid> =
-            replicas.filter(|id| !self.shared.view.is_removed(*id) && !dead.contains(id)).collect();
-        for member in layout.members.values().rev().filter(|member| member.left.is_none()) {
-            if wanted.len() < COPIES && !self.shared.view.is_removed(member.id) {
-                wanted.insert(member.id);
+        let mut wanted = &view.voters() | &view.learners();
+        wanted.retain(|id| is_live(*id) && !view.is_departing(*id));
+        for id in reserve {
+            if wanted.len() < COPIES && !view.is_departing(id) {
+                wanted.insert(id);
             }
         }
         wanted.into_iter().map(|id| (id, zone(id))).collect()

@@ -1,5 +1,6 @@
 //! The ring keyspace of this node: it starts the parts, and passes calls on to them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use muster_api::ring::Repair;
 use muster_cluster::world;
 use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
-use muster_ring_core::{Layout, NodeNumber, Record};
+use muster_ring_core::{Layout, Member, NodeNumber, Record};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -26,11 +27,11 @@ use super::replica::Replica;
 use super::shared::RingShared;
 use super::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
-use crate::flags::Flags;
+use crate::members::context::Context;
 use crate::members::roster::Roster;
 use crate::peers::rpc::RpcClient;
-use crate::peers::{PeerStream, Peers, rpc};
-use crate::raft::ClusterView;
+use crate::peers::{PeerStream, rpc};
+use crate::raft::Replication;
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
 use crate::storage::ring::Failure;
@@ -64,13 +65,14 @@ pub(crate) struct RunningRing {
 impl Ring {
     /// Starts to follow the layout. Must be called within a tokio runtime.
     pub(crate) fn start(
-        view: Arc<ClusterView>,
+        replication: &Replication,
         keyspace: Arc<Keyspace>,
         storage: Arc<Storage>,
-        peers: Peers,
-        flags: &Flags,
+        context: &Context,
         members: watch::Receiver<Arc<Roster>>,
     ) -> RunningRing {
+        let flags = &context.flags;
+        let view = replication.view.clone();
         let me = view.me();
         let (used, current) = watch::channel(Arc::default());
         let layouts = Arc::new(Layouts::new(current));
@@ -78,7 +80,7 @@ impl Ring {
             me,
             view,
             members,
-            calls: RpcClient::new(peers, RING_STREAM, flags.heartbeat.0),
+            calls: RpcClient::new(replication.peers.clone(), RING_STREAM, flags.heartbeat.0),
             layouts: layouts.clone(),
             replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone())),
             throttle: Throttle::new(flags.ring_rate.0),
@@ -86,8 +88,14 @@ impl Ring {
         let metrics = Arc::new(RingMetrics::default());
         let mover = Arc::new(Mover::new(shared.clone()));
         let repairer = Arc::new(Repairer::new(shared.clone(), mover.clone(), metrics.clone()));
-        let planner =
-            Arc::new(Planner::new(shared.clone(), keyspace, storage.clone(), mover.clone(), repairer.clone()));
+        let planner = Arc::new(Planner::new(
+            shared.clone(),
+            keyspace,
+            storage.clone(),
+            mover.clone(),
+            repairer.clone(),
+            replication.roll_call.clone(),
+        ));
         let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone());
         let tasks = [
             tokio::spawn(layouts.follow(storage, used)),
@@ -166,6 +174,19 @@ impl Ring {
     /// The id of a member, if gossip sees it alive.
     pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
         self.shared.live_id(layout, node)
+    }
+
+    /// For each slot, how many more of its owners may fail according to gossip. `None`: it has no majority.
+    pub(crate) fn spares(&self) -> Vec<Option<usize>> {
+        self.spares_without(|_| false)
+    }
+
+    /// Like [`Self::spares`], after the failure of some members.
+    pub(crate) fn spares_without(&self, fails: impl Fn(&Member) -> bool) -> Vec<Option<usize>> {
+        let layout = self.layout();
+        let alive = layout.members.iter().filter(|(_, member)| self.is_alive(member.id) && !fails(member));
+        let alive: BTreeSet<&NodeNumber> = alive.map(|(number, _)| number).collect();
+        layout.slots.iter().map(|slot| slot.spare(|node| alive.contains(&node))).collect()
     }
 
     /// The copy of a key at each node that should have one; `None`: the node does not answer.

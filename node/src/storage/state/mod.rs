@@ -422,12 +422,8 @@ impl State {
                 version.0
             )));
         }
-        match &self.format {
-            Some(format) if version >= ClusterVersion::V3_4 => {
-                format.raise().map_err(|error| StateError(error.to_string()))
-            }
-            _ => Ok(()),
-        }
+        let Some(format) = &self.format else { return Ok(()) };
+        format.raise(version).map_err(|error| StateError(error.to_string()))
     }
 
     fn publish(&self, ClusterRows { configuration, layout, users }: ClusterRows) {

@@ -40,14 +40,15 @@ pub(super) async fn standings(world: &mut World) -> Result<Vec<Standing>, String
 }
 
 async fn of_cluster(world: &World, node: usize) -> Option<Standing> {
-    let Status { cluster_id, term, leader, voters, learners, applied_index, failures_tolerated, .. } =
-        world.cluster.nodes[node].status(&world.http).await?;
+    let status = world.cluster.nodes[node].status(&world.http).await?;
+    let failures_tolerated = status.spare_voters();
+    let Status { cluster_id, term, leader, voters, learners, applied_index, .. } = status;
     let config = world.http.get(world.cluster.nodes[node].url("/cluster/config")).send().await.ok()?;
     let Config { voters: seats, replace_after, .. } = config.parsed()?;
     let ready = world.http.get(world.cluster.nodes[node].url("/readyz")).send().await.ok()?;
     let unready = if !ready.is_ok() {
         Some(ready.text())
-    } else if (failures_tolerated as usize) < voters.len().saturating_sub(1) / 2 {
+    } else if failures_tolerated < voters.len().saturating_sub(1) / 2 {
         Some(format!("only {failures_tolerated} more failures tolerated with {} voters", voters.len()))
     } else {
         None

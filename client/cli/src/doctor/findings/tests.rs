@@ -44,6 +44,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         voters: vec![replica(1), replica(2), replica(3)],
         learners: Vec::new(),
         failures_tolerated: 1,
+        voter_failures_tolerated: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
     }
@@ -59,6 +60,7 @@ fn members(local: u128) -> Members {
         incarnation: 0,
         role: Some(Role::Voter),
         priority: 0,
+        zone: String::new(),
         last_seen_ms: None,
         round_trip_ms: None,
         suspected_by: Vec::new(),
@@ -106,6 +108,21 @@ fn found(evidence: &Evidence) -> Vec<(Level, String)> {
 #[test]
 fn a_healthy_cluster_brings_only_notes() {
     assert_eq!(found(&well()), [(Level::Note, "3 of 3 voters are up; 1 of them may fail now".to_owned())]);
+}
+
+#[test]
+fn it_says_which_zones_may_fail() {
+    let in_zones = |zones: [&str; 3]| {
+        let mut evidence = well();
+        for (member, zone) in evidence.nodes[0].members.as_mut().unwrap().members.iter_mut().zip(zones) {
+            member.zone = zone.to_owned();
+        }
+        found(&evidence)
+    };
+    assert_eq!(in_zones(["a", "b", "c"])[1], (Level::Note, "any one of these zones may fail now: a, b, c".to_owned()));
+    let two = in_zones(["a", "a", "b"]);
+    assert_eq!(two[0], (Level::Warning, "writes stop if one of these zones fails: a (/kv)".to_owned()));
+    assert_eq!(two[2].1, "any one of these zones may fail now: b");
 }
 
 #[test]

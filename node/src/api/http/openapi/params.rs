@@ -242,4 +242,5 @@ pub(crate) enum ReadyCheck {
     SerializableRead,
     LinearizableRead,
     Disk,
+    Ring,
 }

@@ -1,0 +1,231 @@
+//! Examples and properties of the rules.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use super::rules::*;
+
+const LONG: Duration = Duration::from_secs(60);
+const NOW: Duration = Duration::ZERO;
+
+fn id(number: u128) -> Uuid {
+    Uuid::from_u128(number)
+}
+
+fn ids(numbers: &[u128]) -> BTreeSet<Uuid> {
+    numbers.iter().copied().map(id).collect()
+}
+
+fn healthy() -> Node {
+    Node {
+        life: Life::Alive,
+        eligible: true,
+        caught_up_for: Some(LONG),
+        probation: Duration::ZERO,
+        is_full: false,
+        zone: String::new(),
+        priority: 0,
+    }
+}
+
+/// Healthy nodes from 1 on. Node 1 leads.
+fn cluster(voters: u128, learners: u128) -> View {
+    View {
+        leader: id(1),
+        voters: (1..=voters).map(id).collect(),
+        learners: (voters + 1..=voters + learners).map(id).collect(),
+        joint: false,
+        nodes: (1..=voters + learners).map(|number| (id(number), healthy())).collect(),
+        wanted_voters: 5,
+        replace_after: Duration::from_secs(300),
+    }
+}
+
+impl View {
+    fn with(mut self, number: u128, change: impl FnOnce(&mut Node)) -> Self {
+        change(self.nodes.entry(id(number)).or_insert_with(healthy));
+        self
+    }
+
+    fn with_life(self, number: u128, life: Life) -> Self {
+        self.with(number, |node| node.life = life)
+    }
+
+    fn in_zones(mut self, zones: &str) -> Self {
+        for (node, zone) in self.nodes.values_mut().zip(zones.chars()) {
+            node.zone = zone.to_string();
+        }
+        self
+    }
+
+    /// Makes all changes that are due, and checks that each keeps the leader and a live majority.
+    fn settled(mut self) -> Self {
+        for _ in 0..8 {
+            match next_change(&self) {
+                None => return self,
+                Some(MembershipChange::Finish) => self.joint = false,
+                Some(MembershipChange::AddLearners(new)) => self.learners.extend(new),
+                Some(MembershipChange::Forget(lost)) => self.learners = &self.learners - &lost,
+                Some(MembershipChange::HandOver(to)) => self.leader = to,
+                Some(MembershipChange::SetVoters(next)) => {
+                    assert!(next.contains(&self.leader) && self.has_majority(&next), "{next:?}");
+                    for new in next.difference(&self.voters) {
+                        assert!(self.is_available(new) && self.learners.contains(new), "{new}");
+                    }
+                    self.learners = &(&self.learners | &self.voters) - &next;
+                    self.voters = next;
+                }
+            }
+        }
+        panic!("the changes do not end: {self:?}");
+    }
+
+    fn has_majority(&self, voters: &BTreeSet<Uuid>) -> bool {
+        self.alive(voters).len() * 2 > voters.len()
+    }
+
+    fn is_available(&self, id: &Uuid) -> bool {
+        let node = &self.nodes[id];
+        node.eligible && node.life == Life::Alive && (node.caught_up_for.is_some() || self.voters.contains(id))
+    }
+}
+
+#[track_caller]
+fn assert_voters(view: View, expected: &[u128]) {
+    assert_eq!(view.settled().voters, ids(expected));
+}
+
+#[test]
+fn an_interrupted_change_is_finished_before_anything_else() {
+    assert_eq!(next_change(&View { joint: true, ..cluster(1, 2) }), Some(MembershipChange::Finish));
+}
+
+#[test]
+fn live_members_become_learners_unless_they_belong_elsewhere() {
+    let view = cluster(1, 0).with_life(2, Life::Alive).with_life(3, Life::Silent(NOW));
+    let view = view.with(4, |node| node.eligible = false);
+    assert_eq!(next_change(&view), Some(MembershipChange::AddLearners(ids(&[2]))));
+}
+
+#[test]
+fn learners_that_caught_up_are_promoted_in_pairs() {
+    assert_voters(cluster(1, 1).with(2, |node| node.caught_up_for = None), &[1]);
+    assert_voters(cluster(1, 1).with(2, |node| node.caught_up_for = Some(NOW)), &[1]);
+    assert_voters(cluster(1, 1).with(2, |node| node.caught_up_for = Some(PAIR_WAIT)), &[1, 2]);
+    assert_voters(cluster(1, 2).with(2, |node| node.caught_up_for = Some(NOW)), &[1, 2, 3]);
+    assert_voters(cluster(4, 3), &[1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_learner_takes_the_vote_of_an_absent_voter() {
+    assert_voters(cluster(3, 1).with_life(3, Life::Stopped(NOW)), &[1, 2, 4]);
+    assert_voters(cluster(3, 1).with_life(3, Life::Silent(GRACE / 2)), &[1, 2, 3]);
+    assert_voters(cluster(3, 1).with_life(3, Life::Silent(GRACE)), &[1, 2, 4]);
+}
+
+#[test]
+fn absent_voters_lose_their_votes_down_to_three() {
+    assert_voters(cluster(5, 0).with_life(5, Life::Stopped(GRACE / 2)), &[1, 2, 3, 4, 5]);
+    assert_voters(cluster(5, 0).with_life(4, Life::Silent(GRACE)).with_life(5, Life::Stopped(GRACE)), &[1, 2, 3]);
+    assert_voters(cluster(3, 0).with_life(3, Life::Silent(LONG)), &[1, 2, 3]);
+}
+
+#[test]
+fn an_unhealthy_learner_votes_only_as_the_third() {
+    assert_voters(cluster(4, 1).with(5, |node| node.probation = 2 * LONG), &[1, 2, 3, 4]);
+    assert_voters(cluster(4, 1).with(5, |node| node.is_full = true), &[1, 2, 3, 4]);
+    assert_voters(cluster(3, 1).with_life(3, Life::Silent(LONG)).with(4, |node| node.probation = 2 * LONG), &[1, 2, 4]);
+}
+
+#[test]
+fn a_removed_voter_loses_its_vote_if_a_majority_stays() {
+    let removed = |learners| cluster(3, learners).with(3, |node| node.eligible = false);
+    assert_voters(removed(0), &[1, 2]);
+    assert_voters(removed(0).with_life(3, Life::Silent(NOW)), &[1, 2]);
+    assert_voters(removed(0).with_life(2, Life::Silent(NOW)), &[1, 2, 3]);
+    assert_eq!(next_change(&removed(1)), Some(MembershipChange::SetVoters(ids(&[1, 2, 4]))));
+}
+
+#[test]
+fn lost_learners_are_forgotten_and_surplus_voters_demoted() {
+    let lost = cluster(5, 3).with_life(6, Life::Silent(5 * LONG)).with_life(7, Life::Silent(LONG));
+    assert_eq!(lost.with(8, |node| node.eligible = false).settled().learners, ids(&[7]));
+    assert_voters(View { wanted_voters: 3, leader: id(5), ..cluster(5, 0) }, &[1, 2, 5]);
+    assert_voters(View { wanted_voters: 1, ..cluster(5, 0) }, &[1]);
+}
+
+#[test]
+fn zones_outrank_the_number_of_voters() {
+    assert_voters(cluster(5, 4).in_zones("aaabbbccc"), &[1, 2, 4, 5, 7]);
+    assert_voters(cluster(5, 0).in_zones("aaabc"), &[1, 4, 5]);
+    assert_voters(cluster(5, 0).in_zones("aaabb"), &[1, 2, 3, 4, 5]);
+    assert_voters(cluster(5, 1).in_zones("aabbcb").with_life(2, Life::Stopped(GRACE)), &[1, 3, 5]);
+    assert_voters(View { wanted_voters: 1, ..cluster(1, 2).in_zones("abc") }, &[1, 2, 3]);
+}
+
+#[test]
+fn a_steady_node_of_higher_priority_leads() {
+    let preferred = || cluster(5, 1).with(6, |node| node.priority = 1);
+    assert_eq!(preferred().settled().leader, id(6));
+    assert_eq!(preferred().with(6, |node| node.caught_up_for = Some(STEADY / 2)).settled().leader, id(1));
+    assert_eq!(preferred().with(6, |node| node.probation = 2 * LONG).settled().leader, id(1));
+}
+
+prop_compose! {
+    /// Each absent node has been away for long. The nodes have zones among these.
+    fn any_node(zones: &'static [&'static str])(
+        life in prop_oneof![6 => Just(Life::Alive), 1 => Just(Life::Silent(LONG)), 1 => Just(Life::Stopped(LONG))],
+        eligible in prop::bool::weighted(0.95),
+        caught_up_for in prop::option::weighted(0.9, Just(LONG)),
+        is_full in prop::bool::weighted(0.1),
+        zone in prop::sample::select(zones),
+        priority in 0..3,
+    ) -> Node {
+        Node { life, eligible, caught_up_for, is_full, zone: zone.to_owned(), priority, ..healthy() }
+    }
+}
+
+/// A cluster in which a majority of the voters is alive and stays.
+fn any_cluster(zones: &'static [&'static str]) -> impl Strategy<Value = View> {
+    let parts = (prop::collection::vec(any_node(zones), 1..10), 1..8_u128, 1..8_usize);
+    let views = parts.prop_map(|(nodes, voters, wanted_voters)| {
+        let count = nodes.len() as u128;
+        let nodes = (1..).map(id).zip(nodes).collect();
+        View { nodes, wanted_voters, ..cluster(voters.min(count), count.saturating_sub(voters)) }
+    });
+    views.prop_filter("no majority", |view| {
+        let available = view.voters.iter().filter(|id| view.is_available(id)).count();
+        view.is_available(&view.leader) && available * 2 > view.voters.len()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn votes_follow_the_live_nodes(before in any_cluster(&[""])) {
+        let after = before.clone().settled();
+        let available = || after.nodes.iter().filter(|(id, _)| after.is_available(id));
+        let live_voters = after.alive(&after.voters).len();
+        let staying = before.voters.iter().filter(|id| before.nodes[id].eligible).count();
+        let wanted = after.wanted_voters;
+        prop_assert!((staying.min(MIN_VOTERS).min(wanted)..=wanted).contains(&after.voters.len()));
+        prop_assert!(live_voters >= available().filter(|(_, node)| !node.is_full).count().min(wanted));
+        prop_assert!(live_voters == after.voters.len() || available().count() < MIN_VOTERS);
+        prop_assert!(after.voters.iter().all(|id| after.nodes[id].eligible));
+    }
+
+    #[test]
+    fn any_of_three_live_zones_may_fail(before in any_cluster(&["a", "a", "b", "c", "d"])) {
+        let after = before.settled();
+        let available = after.nodes.iter().filter(|(id, _)| after.is_available(id));
+        let zones: BTreeSet<&String> = available.map(|(_, node)| &node.zone).collect();
+        for lost in zones.iter().filter(|_| zones.len() >= 3) {
+            let left = after.alive(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
+            prop_assert!(left * 2 > after.voters.len(), "{after:?}");
+        }
+    }
+}
