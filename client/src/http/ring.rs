@@ -27,7 +27,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_
 /// second request. Until then it asks any node, which forwards the request. It also does so if it reaches no owner, or
 /// if [discovery](super::Builder::discovery) is off.
 ///
-/// Clients may write a key at the same time. So each read returns a *context*, which names the values that the key has.
+/// Clients may write a key at the same time. So each read returns a *context*, which names the values that it shows.
 /// A write with this context replaces them, and keeps those that came later:
 ///
 /// ```no_run
@@ -82,8 +82,7 @@ pub struct RingEntry {
     pub content_type: Option<String>,
     /// How many values the key has, usually 1. More: clients have written it at the same time. A delete counts too.
     pub siblings: usize,
-    /// Names all of them, for [`RingWrite::context`]: also those that this read has not returned. An absent key has a
-    /// context as well.
+    /// Names the values that this read has returned, for [`RingWrite::context`]. An absent key has a context as well.
     pub context: String,
 }
 
@@ -92,7 +91,7 @@ pub struct RingEntry {
 pub struct RingStored {
     /// How many values the key has now. More than 1: there are some that the writer has not seen.
     pub siblings: usize,
-    /// Names all of them, for the next write. If there are some that the writer has not seen, read them first.
+    /// Names the written value, for the next write.
     pub context: String,
     /// How many owners have the write on disk. The others receive it a little later.
     pub copies: usize,
@@ -133,8 +132,8 @@ impl Client {
 }
 
 impl RingClient {
-    /// Reads a key. Of concurrent values, the result is the latest, and a write with its context replaces the others
-    /// unseen. [`RingGet::siblings`] returns all, and [`RingGet::resolve`] merges them.
+    /// Reads a key. Of concurrent values, the result is the latest, and a write with its context leaves the others
+    /// alone. [`RingGet::siblings`] returns all, and [`RingGet::resolve`] merges them.
     pub fn get(&self, key: impl Into<String>) -> RingGet {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
         RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
@@ -226,8 +225,7 @@ impl RingGet {
     /// `merge` receives the [siblings](Self::siblings). It returns `None` to delete the key. The new value has the content
     /// type of the latest one. The consistency and the time-out apply to the read, and again to the write.
     ///
-    /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1. The returned context
-    /// then names only the values that were merged, so that the next write replaces no unseen value.
+    /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1.
     ///
     /// ```no_run
     /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -255,6 +253,7 @@ impl RingGet {
             change = change.content_type(content_type);
         }
         let stored = change.context(&context).consistency(consistency).await?;
+        // The context from a node of release 3.5 would also cover the unseen values.
         let context = if stored.siblings == 1 { stored.context } else { context };
         Ok(RingEntry { key, value, content_type, siblings: stored.siblings, context })
     }

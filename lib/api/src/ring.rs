@@ -31,7 +31,7 @@ pub struct Sibling {
 pub struct RingWritten {
     /// The key.
     pub key: String,
-    /// Names what the key has now.
+    /// Names the written value. A write with this context leaves its siblings alone.
     pub context: String,
     /// How many owners have the write on their disks, when the answer was sent.
     pub copies: usize,

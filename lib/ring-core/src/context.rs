@@ -1,61 +1,114 @@
-//! Contexts: how a client says which versions it has read.
+//! Contexts: how a client says which versions it has seen.
 //!
 //! ```text
-//! version 1 | actor, timestamp | actor, timestamp | ... | checksum        as URL-safe base64
+//! form | actor, timestamp | actor, timestamp | ... | checksum        as URL-safe base64
 //! ```
 //!
-//! A context of one actor takes 28 characters. Clients do not interpret it.
+//! A context of one pair takes 28 characters, and the longest 2,738. Clients do not interpret it.
 //!
-//! The checksum also covers the key. An actor writes many keys, so the context of another key could cover, and thus
-//! replace, a value that the client has never read.
+//! - A context never covers a value that its answer has left out.
+//! - The checksum also covers the key. An actor writes many keys, so the context of another key could cover, and thus
+//!   replace, a value that the client has never read.
+
+use std::cmp::Reverse;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
 
-use crate::record::{Actor, VersionVector};
+use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector};
 
-const FORMAT: u8 = 1;
+/// The most pairs of a context: enough for the siblings of both sides of a partition.
+pub(crate) const MAX_PAIRS: usize = 2 * MAX_SIBLINGS;
+/// A context also names the latest few actors whose versions were replaced. An owner that is behind may still have these.
+const FORMER_ACTORS: usize = 4;
+
+const THROUGH: u8 = 1;
+const ONLY: u8 = 2;
 const PAIR: usize = 16;
 const CHECKSUM: usize = 4;
 /// Any client can compute a checksum. No clock reaches these timestamps, and no later write could exceed the highest.
 const IMPOSSIBLE: u64 = 1 << 63;
+
+/// The versions that a write replaces. Releases before 3.6 can decode only the first two variants.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Seen {
+    /// All present versions: the client has sent no context.
+    All,
+    /// The versions that this vector covers.
+    Through(VersionVector),
+    /// Exactly these versions. A vector would also cover the earlier siblings of their actors.
+    Only(Vec<Dot>),
+}
 
 /// A text is not a context of the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid `Muster-Context`: send the value from an earlier answer for the same key, or `none`")]
 pub struct ContextError;
 
-impl VersionVector {
-    /// As a text for clients of this key.
-    pub fn to_context(&self, key: &[u8]) -> String {
-        let mut bytes = Vec::with_capacity(1 + PAIR * self.iter().count() + CHECKSUM);
-        bytes.push(FORMAT);
-        for (actor, timestamp) in self.iter() {
-            bytes.extend(actor.0.to_be_bytes());
-            bytes.extend(timestamp.to_be_bytes());
+impl Record {
+    /// The context for a client that knows these versions of `key`. It also covers all deletes.
+    pub fn context(&self, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
+        let known = self.versions().iter().filter(|version| version.value.is_none() || knows(version));
+        let known: Vec<Dot> = known.map(|version| version.dot).collect();
+        if known.len() < self.versions().len() {
+            return encode(ONLY, known, key);
         }
-        bytes.extend(checksum(key, &bytes));
-        URL_SAFE_NO_PAD.encode(bytes)
+        let latest = self.vector().iter().map(|(actor, timestamp)| Dot { timestamp, actor });
+        let (mut pairs, mut former): (Vec<Dot>, Vec<Dot>) =
+            latest.partition(|latest| known.iter().any(|dot| dot.actor == latest.actor));
+        former.sort_by_key(|dot| Reverse(*dot));
+        pairs.extend(former.into_iter().take(FORMER_ACTORS));
+        encode(THROUGH, pairs, key)
+    }
+}
+
+impl Seen {
+    /// No version: the write adds a sibling.
+    pub fn nothing() -> Self {
+        Self::Through(VersionVector::default())
     }
 
-    /// The inverse of [`Self::to_context`].
+    /// Whether the write replaces this version.
+    pub fn covers(&self, dot: Dot) -> bool {
+        match self {
+            Self::All => true,
+            Self::Through(vector) => vector.covers(dot),
+            Self::Only(dots) => dots.contains(&dot),
+        }
+    }
+
+    /// Parses a [`Record::context`].
     ///
     /// # Errors
-    /// When the text is damaged, or belongs to another key or release.
+    /// When the text is damaged or too long, or belongs to another key or release.
     pub fn from_context(text: &str, key: &[u8]) -> Result<Self, ContextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| ContextError)?;
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(ContextError)?;
-        if checksum(key, content) != *sum {
-            return Err(ContextError);
-        }
-        let Some((&FORMAT, pairs)) = content.split_first() else {
-            return Err(ContextError);
-        };
+        let (form, pairs) = content.split_first().ok_or(ContextError)?;
         let (pairs, []) = pairs.as_chunks::<PAIR>() else { return Err(ContextError) };
         let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let vector: Self = pairs.iter().map(|pair| (Actor(number(&pair[..8])), number(&pair[8..]))).collect();
-        if vector.latest() < IMPOSSIBLE { Ok(vector) } else { Err(ContextError) }
+        let dots = || pairs.iter().map(|pair| Dot { actor: Actor(number(&pair[..8])), timestamp: number(&pair[8..]) });
+        if checksum(key, content) != *sum || pairs.len() > MAX_PAIRS || dots().any(|dot| dot.timestamp >= IMPOSSIBLE) {
+            return Err(ContextError);
+        }
+        match *form {
+            THROUGH => Ok(Self::Through(dots().map(|dot| (dot.actor, dot.timestamp)).collect())),
+            ONLY => Ok(Self::Only(dots().collect())),
+            _ => Err(ContextError),
+        }
     }
+}
+
+/// A write leaves the versions beyond [`MAX_PAIRS`] as siblings.
+fn encode(form: u8, pairs: Vec<Dot>, key: &[u8]) -> String {
+    let mut bytes = vec![form];
+    for Dot { actor, timestamp } in pairs.into_iter().take(MAX_PAIRS) {
+        bytes.extend(actor.0.to_be_bytes());
+        bytes.extend(timestamp.to_be_bytes());
+    }
+    bytes.extend(checksum(key, &bytes));
+    URL_SAFE_NO_PAD.encode(bytes)
 }
 
 fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM] {
@@ -67,37 +120,67 @@ fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM] {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::Write;
 
     const KEY: &[u8] = b"cart/7";
 
-    #[test]
-    fn a_context_is_read_as_it_was_written() {
-        let one: VersionVector = [(Actor::new(7, 2), IMPOSSIBLE - 1)].into_iter().collect();
-        let two = [(Actor::new(7, 2), 1), (Actor(0), 5)].into_iter().collect();
-        assert_eq!(one.to_context(KEY).len(), 28);
-        for vector in [VersionVector::default(), one, two] {
-            assert_eq!(VersionVector::from_context(&vector.to_context(KEY), KEY), Ok(vector));
+    fn put(record: &mut Record, id: u64, actor: u64, seen: Seen) {
+        let value = Some("value".into());
+        let actor = Actor(actor);
+        record.write(Write { id, is_repeated: false, actor, now: 0, seen, value, content_type: None }).unwrap();
+    }
+
+    proptest! {
+        #[test]
+        fn a_context_covers_exactly_the_known_values(writes in prop::collection::vec((0..9_u64, any::<bool>()), 0..12)) {
+            let mut record = Record::default();
+            for (id, (actor, _)) in (0..).zip(&writes) {
+                put(&mut record, id, *actor, Seen::nothing());
+            }
+            let knows = |version: &Version| writes[version.write as usize].1;
+            let seen = Seen::from_context(&record.context(KEY, knows), KEY).unwrap();
+            prop_assert!(record.versions().iter().all(|version| seen.covers(version.dot) == knows(version)));
         }
     }
 
     #[test]
+    fn neither_many_actors_nor_forged_ones_make_a_long_context() {
+        let mut record = Record::default();
+        for id in 0..1_000 {
+            let forged = (1..100).map(|number| (Actor(number << 32 | id), 1)).chain(record.vector().iter());
+            let seen = Seen::Through(forged.collect());
+            put(&mut record, id, id, seen);
+        }
+        assert_eq!(record.context(KEY, |_| true).len(), 114);
+        assert!(record.vector().iter().count() <= 1_000 + MAX_PAIRS);
+    }
+
+    #[test]
+    fn older_releases_read_a_vector_as_before() {
+        let vector = VersionVector::from_iter([(Actor(3), 4)]);
+        assert_eq!(postcard::to_stdvec(&Seen::Through(vector.clone())), postcard::to_stdvec(&Some(vector)));
+        assert_eq!(postcard::to_stdvec(&Seen::All), postcard::to_stdvec(&None::<VersionVector>));
+    }
+
+    #[test]
     fn a_damaged_or_foreign_context_is_refused() {
-        let text = [(Actor(3), 4)].into_iter().collect::<VersionVector>().to_context(KEY);
+        let text = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
+        assert_eq!(text.len(), 28);
         for at in 0..text.len() {
             let mut damaged = text.clone().into_bytes();
             damaged[at] = if damaged[at] == b'A' { b'B' } else { b'A' };
-            assert_eq!(
-                VersionVector::from_context(&String::from_utf8(damaged).unwrap(), KEY),
-                Err(ContextError),
-                "{at}"
-            );
+            assert_eq!(Seen::from_context(&String::from_utf8(damaged).unwrap(), KEY), Err(ContextError), "{at}");
         }
-        assert_eq!(VersionVector::from_context(&text, b"cart/8"), Err(ContextError));
-        let forged = [(Actor(3), u64::MAX)].into_iter().collect::<VersionVector>().to_context(KEY);
-        assert_eq!(VersionVector::from_context(&forged, KEY), Err(ContextError));
-        for wrong in ["", "none", "AAAA", "=", &text[..20], &format!("{text}AAAA")] {
-            assert_eq!(VersionVector::from_context(wrong, KEY), Err(ContextError), "{wrong}");
+        assert_eq!(Seen::from_context(&text, b"cart/8"), Err(ContextError));
+        let forged = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: u64::MAX }], KEY);
+        let mut long = vec![THROUGH; 1 + PAIR * (MAX_PAIRS + 1)];
+        long.extend(checksum(KEY, &long));
+        let long = URL_SAFE_NO_PAD.encode(long);
+        for wrong in ["", "none", "AAAA", "=", &text[..20], &format!("{text}AAAA"), &forged, &long] {
+            assert_eq!(Seen::from_context(wrong, KEY), Err(ContextError), "{wrong}");
         }
     }
 }

@@ -28,7 +28,7 @@ pub mod quorum;
 pub mod recent;
 pub mod record;
 
-pub use context::ContextError;
+pub use context::{ContextError, Seen};
 pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 pub use operation::{Coordinator, Operation, Output, Reply};
 pub use recent::{Attempt, Recall, Recent};

@@ -80,7 +80,7 @@ pub enum Failure {
     /// The slot has moved on. See [`Operation::restart`].
     Moved,
     /// The key has too many concurrent values. The client has to read them first.
-    TooManySiblings(Arc<Record>),
+    TooManySiblings,
 }
 
 /// The owner that carries an operation out.
@@ -202,6 +202,11 @@ impl Operation {
     /// The number of the present phase. Pass it on with each reply to an output of this phase.
     pub fn round(&self) -> u32 {
         self.round
+    }
+
+    /// Whether it takes no more replies.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended
     }
 
     /// Whether the write may take effect although the operation has failed.
@@ -381,7 +386,7 @@ impl Operation {
             return None;
         }
         if dot.is_none() {
-            self.end(Err(Failure::TooManySiblings(Arc::new(record))));
+            self.end(Err(Failure::TooManySiblings));
             return None;
         }
         self.dot = dot;

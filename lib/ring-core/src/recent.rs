@@ -107,7 +107,7 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Actor, Write};
+    use crate::{Actor, Seen, Write};
 
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
@@ -120,7 +120,7 @@ mod tests {
         let actor = Actor(1);
         let mut record = Record::default();
         record
-            .write(Write { id: 7, is_repeated: false, actor, now: 1, seen: None, value: None, content_type: None })
+            .write(Write { id: 7, is_repeated: false, actor, now: 1, seen: Seen::All, value: None, content_type: None })
             .unwrap();
         let mut recent = Recent::new(AT(100));
         recent.note(&record, AT(110));

@@ -21,6 +21,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
+use crate::context::{MAX_PAIRS, Seen};
+
 /// The most concurrent values of a key. Only clients that write without reading reach this limit.
 pub const MAX_SIBLINGS: usize = 64;
 
@@ -132,8 +134,8 @@ pub struct Write {
     pub actor: Actor,
     /// Its clock.
     pub now: u64,
-    /// The versions that the client has read and now replaces; `None`: all present ones.
-    pub seen: Option<VersionVector>,
+    /// The versions that the client has read and now replaces.
+    pub seen: Seen,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
     /// The `Content-Type` for reads.
@@ -221,15 +223,18 @@ impl Record {
     /// When the record has too many versions that the writer has not seen, or too long ones. Nothing changes then.
     pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
         let Write { id, actor, now, seen, value, content_type, .. } = write;
-        let keeps = |version: &Version| seen.as_ref().is_some_and(|seen| !seen.covers(version.dot));
+        let keeps = |version: &Version| !seen.covers(version.dot);
         let kept: Vec<&Version> = self.versions.iter().filter(|version| keeps(version)).collect();
         let bytes: usize = kept.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
         if kept.len() >= MAX_SIBLINGS || bytes > MAX_SIBLING_BYTES {
             return Err(TooManySiblings);
         }
         self.versions.retain(|version| keeps(version));
-        // A client may have read from an owner that this one has not heard of.
-        if let Some(seen) = &seen {
+        // A client may have read from an owner that this one has not heard of. But clients can invent actors, so a long
+        // vector takes no more. The versions that the client has read there then return as siblings.
+        if let Seen::Through(seen) = &seen
+            && self.vector.0.len() + seen.0.len() <= MAX_PAIRS
+        {
             self.vector.merge(seen);
         }
         let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
@@ -304,6 +309,7 @@ mod tests {
     const COPIES: usize = 4;
 
     fn write(id: u64, actor: u64, seen: Option<VersionVector>) -> Write {
+        let seen = seen.map_or(Seen::All, Seen::Through);
         Write { id, is_repeated: false, actor: Actor(actor), now: 0, seen, value: None, content_type: None }
     }
 

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use muster_ring_core::plan::{Outlook, Report, next_change};
-use muster_ring_core::{Actor, Layout, NodeNumber, Record, Slot, VersionVector, Write};
+use muster_ring_core::{Actor, Layout, NodeNumber, Record, Seen, Slot, VersionVector, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
@@ -67,6 +67,7 @@ impl World {
     fn write(&mut self, at: usize, id: u64, value: Option<Bytes>, seen: Option<VersionVector>) {
         let actor = Actor(at as u64);
         let now = self.timestamp(at);
+        let seen = seen.map_or(Seen::All, Seen::Through);
         let write = Write { id, is_repeated: false, actor, now, seen, value, content_type: None };
         let copy = &mut self.owners[at].copy;
         copy.record.write(write.clone()).unwrap();

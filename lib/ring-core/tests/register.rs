@@ -15,7 +15,7 @@ use muster_ring_core::plan::{Outlook, Report, Wanted, next_change};
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{
     Actor, Attempt, Coordinator, Dot, Layout, LayoutChange, Member, NodeNumber, Operation, Output, Recall, Recent,
-    Record, Reply, Slot, Write,
+    Record, Reply, Seen, Slot, Write,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -280,7 +280,7 @@ impl World {
             actor: Actor::new(me.0, node.start),
             // Clocks differ.
             now: u64::from(me.0) * 100 + at as u64,
-            seen: None,
+            seen: Seen::All,
             value: Some(Bytes::copy_from_slice(&(id as u32 + 1).to_le_bytes())),
             content_type: None,
         });

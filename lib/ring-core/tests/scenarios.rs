@@ -27,7 +27,7 @@ use muster_ring_core::operation::Failure;
 use muster_ring_core::plan::{self, Outlook, Report, Wanted};
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{
-    Actor, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Slot, Step, Write,
+    Actor, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Seen, Slot, Step, Write,
 };
 use uuid::Uuid;
 
@@ -86,7 +86,8 @@ impl Run {
                 return self.operate(number(node), consistency, Some(write));
             }
             ["write", node, value, ref client @ ..] => {
-                let seen = client.first().map(|client| self.read[*client].0.vector().clone());
+                let seen =
+                    client.first().map_or(Seen::All, |client| Seen::Through(self.read[*client].0.vector().clone()));
                 let write = Write { seen, ..self.write(node, value) };
                 self.copy(number(node)).write(write).unwrap();
                 return self.show(number(node));
@@ -138,7 +139,7 @@ impl Run {
         self.now += MINUTE;
         let actor = Actor(number(node).0.into());
         let value = (value != "-").then(|| Bytes::from(value.to_owned()));
-        Write { id: self.now, is_repeated: false, actor, now: self.now, seen: None, value, content_type: None }
+        Write { id: self.now, is_repeated: false, actor, now: self.now, seen: Seen::All, value, content_type: None }
     }
 
     /// Commits the next change, if there is one. Each node that answers reports that it has copied its slots.

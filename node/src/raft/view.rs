@@ -12,7 +12,7 @@ use muster_ring_core::Layout;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use super::full_disks::FullDisks;
@@ -392,6 +392,16 @@ impl ClusterView {
     /// The cluster version, as far as this node has applied.
     pub(crate) fn version(&self) -> ClusterVersion {
         ClusterVersion::of(&self.configuration.borrow())
+    }
+
+    /// Whether the cluster has a version. If all nodes know that version, this waits for the leader to raise it.
+    pub(crate) async fn reaches(&self, version: ClusterVersion, deadline: Instant) -> bool {
+        if self.version() < version && self.all_know(version) {
+            let mut configuration = self.configuration();
+            let raised = configuration.wait_for(|now| ClusterVersion::of(now) >= version);
+            let _: Result<_, _> = timeout_at(deadline, raised).await;
+        }
+        self.version() >= version
     }
 
     /// Why this node must not raise the version to [`ClusterVersion::OLDEST`], and therefore cannot write. A leader of

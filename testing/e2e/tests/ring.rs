@@ -88,7 +88,10 @@ async fn concurrent_values_stay_until_a_write_replaces_them() {
     let red = write("none", "red").await;
     let blue = write(&red, "blue").await;
     // This client has not seen blue.
-    let both = write(&red, "green").await;
+    let green = write(&red, "green").await;
+    // Neither a write nor a plain read shows blue, so their contexts leave it alone.
+    write(&green, "green").await;
+    write(get(&cluster, 2, "colour").await.needs("muster-context"), "green").await;
     let all: Siblings = cluster.http.get(at(&cluster, 1, "/d/colour?siblings=all")).ok().await.json();
     assert_eq!(all.siblings.len(), 2);
     let parts = cluster.http.get(at(&cluster, 1, "/d/colour?siblings=all")).header("accept", "multipart/mixed");
@@ -96,7 +99,7 @@ async fn concurrent_values_stay_until_a_write_replaces_them() {
     assert_eq!(parts.header("muster-context"), Some(&*all.context));
     assert_eq!(parts.text().matches("content-type: ").count(), 2, "{parts:?}");
     assert_eq!(get(&cluster, 2, "colour").await.body, b"green");
-    write(&both, "white").await;
+    write(&all.context, "white").await;
     assert_eq!(get(&cluster, 2, "colour").await.header("muster-siblings"), None);
     for (context, status) in [("broken", 400), (blue.as_str(), 200)] {
         let call = cluster.http.put(at(&cluster, 0, "/d/colour"), "x").header("muster-context", context);

@@ -15,7 +15,7 @@ use muster_api::users::{Access, Space};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Version, VersionVector};
+use muster_ring_core::{Seen, Version};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -64,7 +64,8 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let key = Bytes::from(key);
     let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     allowed(app, request, raw_key, Access::Read)?;
-    let context = found.record.vector().to_context(&key);
+    let latest = found.record.versions().first().map(|latest| latest.dot);
+    let context = found.record.context(&key, |version| wants_all || Some(version.dot) == latest);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
             // Checked before the values are copied, and encoded as longer text.
@@ -220,7 +221,7 @@ async fn write(
     let change = RingChange { id, sent_before, seen, value, content_type };
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
-    let context = found.record.vector().to_context(name.as_bytes());
+    let context = found.record.context(name.as_bytes(), |version| version.write == id);
     let written = RingWritten { key: name, context, copies: found.copies };
     let mut response = answer::json(StatusCode::OK, &written);
     describe(app, response.headers_mut(), &found, &written.context);
@@ -241,7 +242,7 @@ fn describe(app: &AppState, headers: &mut HeaderMap, found: &Found, context: &st
 struct WriteOptions {
     id: u64,
     sent_before: Option<Duration>,
-    seen: Option<VersionVector>,
+    seen: Seen,
     consistency: Consistency,
     timeout: Duration,
 }
@@ -253,11 +254,11 @@ fn write_options(request: &HttpRequest, key: &str) -> Result<WriteOptions, ApiEr
     query.finish()?;
     refuse_conditions(request)?;
     let seen = match request.headers().get(CONTEXT).map(HeaderValue::to_str) {
-        None => None,
-        Some(Ok(NOTHING)) => Some(VersionVector::default()),
+        None => Seen::All,
+        Some(Ok(NOTHING)) => Seen::nothing(),
         Some(text) => {
-            let seen = VersionVector::from_context(text.unwrap_or_default(), key.as_bytes());
-            Some(seen.map_err(|error| ApiError::bad_request(error.to_string()))?)
+            let seen = Seen::from_context(text.unwrap_or_default(), key.as_bytes());
+            seen.map_err(|error| ApiError::bad_request(error.to_string()))?
         }
     };
     let id = match idempotency::key(request.headers())? {

@@ -4,12 +4,13 @@
 //! of a key at a time. Another actor takes its place when the node forgets a write. Each actor adds 16 bytes to the
 //! records that it writes, so the node replaces it only in the affected range of hashes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use muster_cluster::world;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::{Actor, HashRange, Layout, NodeNumber};
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::clock;
 
@@ -21,7 +22,7 @@ pub(super) struct Actors {
 
 /// The actor of one range of hashes.
 struct RangeActor {
-    writing: Mutex<()>,
+    writing: Arc<Mutex<()>>,
     /// Distinguishes this actor from the earlier actors of the range.
     generation: AtomicU32,
 }
@@ -29,7 +30,7 @@ struct RangeActor {
 impl Actors {
     pub(super) fn new() -> Self {
         let start = world::random() as u32;
-        let ranges = (0..MIN_RANGES).map(|_| RangeActor { writing: Mutex::new(()), generation: AtomicU32::new(start) });
+        let ranges = (0..MIN_RANGES).map(|_| RangeActor { writing: Arc::default(), generation: AtomicU32::new(start) });
         Self { ranges: ranges.collect(), last_timestamp: AtomicU64::new(0) }
     }
 
@@ -46,8 +47,8 @@ impl Actors {
     }
 
     /// Waits for other writes of the key with this hash, and of its neighbours.
-    pub(super) async fn lock(&self, hash: u64) -> MutexGuard<'_, ()> {
-        self.range(hash).writing.lock().await
+    pub(super) async fn lock(&self, hash: u64) -> OwnedMutexGuard<()> {
+        self.range(hash).writing.clone().lock_owned().await
     }
 
     /// The actor that writes the key with this hash.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Write};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Seen, Write};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
@@ -18,7 +18,8 @@ use super::metrics::RingMetrics;
 use super::planner::Planner;
 use super::running::{Prepared, Running};
 use super::shared::RingShared;
-use super::wire::{Found, RingAnswer, RingCall, RingError, RingRequest, Try};
+use super::wire::{Found, RingAnswer, RingCall, RingChange, RingError, RingRequest, Try};
+use crate::model::ClusterVersion;
 use crate::peers::rpc::RpcError;
 
 /// The pause before a request tries the owners again.
@@ -67,6 +68,9 @@ impl Coordinator {
             .create(deadline)
             .await
             .map_err(|why| if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why })?;
+        if let Some(change) = &mut request.change {
+            self.fit_to_version(change, deadline).await?;
+        }
         let another_attempt = || (world::random() as u32).max(1);
         let mut this_try = Try { attempt: doubt.map_or(0, |_| another_attempt()), version: 0 };
         let mut why = None;
@@ -109,6 +113,14 @@ impl Coordinator {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Keeps the features of release 3.6 from owners that cannot decode them.
+    async fn fit_to_version(&self, change: &mut RingChange, deadline: Instant) -> Result<(), RingError> {
+        if matches!(change.seen, Seen::Only(_)) && !self.shared.view.reaches(ClusterVersion::V3_6, deadline).await {
+            change.seen = Seen::nothing();
+        }
+        Ok(())
     }
 
     async fn ask_owner(&self, owner: Uuid, mut request: RingRequest, this_try: Try) -> Result<Found, RingError> {
@@ -161,7 +173,7 @@ impl Coordinator {
         let loaded = timeout_at(deadline, store.load(&key)).await.map_err(|_| late("reading the key from the disk"))?;
         loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
-        let _writing = match &change {
+        let writing = match &change {
             Some(_) => Some(
                 timeout_at(deadline, self.shared.replica.actors.lock(key.hash()))
                     .await
@@ -197,7 +209,7 @@ impl Coordinator {
         let away = slot.readers().iter().copied().filter(is_away).collect();
         let coordinator = muster_ring_core::Coordinator { me, away };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let prepared = Prepared { store, layout, key, attempt, began, operation };
-        Running::new(&self.shared, &self.hints, &self.runtime, prepared).run(deadline).await
+        let prepared = Prepared { store, layout, key, attempt, began, operation, writing };
+        Running::new(self.shared.clone(), self.hints.clone(), self.runtime.clone(), prepared).answer(deadline).await
     }
 }

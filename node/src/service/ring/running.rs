@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use muster_ring_core::operation::Failure;
 use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Output, Recall, Record, Reply};
 use tokio::runtime::Handle;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::CALL_TIMEOUT;
@@ -20,6 +21,8 @@ use crate::storage::ring::{Merging, RingKey, RingStore};
 
 /// 30 ms: if an owner takes longer to answer, the others are asked as well. It may have just failed.
 const HEDGE_DELAY: Duration = Duration::from_millis(30);
+/// Far longer than a sync. Other writes of the key may wait this long for a silent owner.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// An operation that can begin: this node owns the key, and has loaded it. [`Running`] describes the fields.
 pub(super) struct Prepared {
@@ -29,14 +32,15 @@ pub(super) struct Prepared {
     pub(super) attempt: Option<Attempt>,
     pub(super) began: Instant,
     pub(super) operation: Operation,
+    pub(super) writing: Option<OwnedMutexGuard<()>>,
 }
 
 /// An operation that this node carries out. It also ends early, when the connection of the client or of the node that has
 /// forwarded it is lost.
-pub(super) struct Running<'a> {
-    shared: &'a RingShared,
-    hints: &'a Arc<Hints>,
-    runtime: &'a Handle,
+pub(super) struct Running {
+    shared: Arc<RingShared>,
+    hints: Arc<Hints>,
+    runtime: Handle,
     store: Arc<RingStore>,
     layout: Arc<Layout>,
     /// The horizon when the operation began, before it read any copy.
@@ -55,6 +59,22 @@ pub(super) struct Running<'a> {
     storing: Option<(Merging, u32, Reply)>,
     /// The reasons that owners gave for a failure.
     reasons: Vec<(NodeNumber, String)>,
+    /// Until then, the operation waits for the replies to its offers, even without a client.
+    offers_expire: Instant,
+    /// Keeps other writes of the key waiting.
+    _writing: Option<OwnedMutexGuard<()>>,
+}
+
+/// An operation whose client may give up. A write that ends in doubt costs an actor, which makes the key's record longer
+/// for good. So dropping this lets such a write go on in the background.
+struct Attended(Option<Running>);
+
+impl Drop for Attended {
+    fn drop(&mut self) {
+        if let Some(mut running) = self.0.take().filter(Running::awaits_offers) {
+            running.runtime.clone().spawn(async move { running.run(running.offers_expire).await });
+        }
+    }
 }
 
 struct Asked {
@@ -64,9 +84,9 @@ struct Asked {
     answer: Pending<RingCall>,
 }
 
-impl<'a> Running<'a> {
-    pub(super) fn new(shared: &'a RingShared, hints: &'a Arc<Hints>, runtime: &'a Handle, prepared: Prepared) -> Self {
-        let Prepared { store, layout, key, attempt, began, operation } = prepared;
+impl Running {
+    pub(super) fn new(shared: Arc<RingShared>, hints: Arc<Hints>, runtime: Handle, prepared: Prepared) -> Self {
+        let Prepared { store, layout, key, attempt, began, operation, writing } = prepared;
         Self {
             shared,
             hints,
@@ -83,10 +103,22 @@ impl<'a> Running<'a> {
             asked: Vec::new(),
             storing: None,
             reasons: Vec::new(),
+            offers_expire: Instant::now() + OFFER_TIMEOUT,
+            _writing: writing,
         }
     }
 
-    pub(super) async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
+    /// Carries the operation out for a client that waits until the deadline.
+    pub(super) async fn answer(self, deadline: Instant) -> Result<Found, RingError> {
+        let mut attended = Attended(None);
+        attended.0.insert(self).run(deadline).await
+    }
+
+    fn awaits_offers(&self) -> bool {
+        self.operation.is_in_doubt() && !self.operation.has_ended() && Instant::now() < self.offers_expire
+    }
+
+    async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
         let mut until = deadline.min(self.began + HEDGE_DELAY);
         loop {
             match self.operation.poll() {
@@ -112,9 +144,12 @@ impl<'a> Running<'a> {
                     }
                 }
                 None if self.operation.is_held_up() && self.withdraw_offer() => {}
+                None if Instant::now() >= deadline && self.awaits_offers() => {
+                    return Err(self.explain(Failure::TooFew(self.asked.iter().map(|asked| asked.owner).collect())));
+                }
                 None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
                     // This node may have been paused. Another owner may carry the request out by now.
-                    _ if Instant::now() >= deadline => self.operation.give_up(),
+                    _ if Instant::now() >= deadline && !self.awaits_offers() => self.operation.give_up(),
                     Ok((owner, round, reply)) => self.operation.handle(owner, round, reply),
                     Err(_) => {
                         self.operation.hurry();
@@ -258,15 +293,13 @@ impl<'a> Running<'a> {
                 RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
             }
             Failure::Moved => RingError::Moved(self.layout.version),
-            Failure::TooManySiblings(record) => {
-                RingError::TooManySiblings { context: record.vector().to_context(self.key.key()) }
-            }
+            Failure::TooManySiblings => RingError::TooManySiblings { context: String::new() },
         };
         if self.operation.may_apply() { RingError::Unknown(error.to_string()) } else { error }
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for Running {
     fn drop(&mut self) {
         if self.operation.is_in_doubt() {
             self.shared.replica.actors.replace(self.key.hash());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{HashRange, Layout, Record, VersionVector};
+use muster_ring_core::{HashRange, Layout, Record, Seen, VersionVector};
 use tokio::sync::watch;
 
 use super::service::Ring;
@@ -70,7 +70,7 @@ impl SimulatedRing {
         let change = write.map(|(seen, value)| RingChange {
             id: world::random(),
             sent_before: None,
-            seen,
+            seen: seen.map_or(Seen::All, Seen::Through),
             value,
             content_type: None,
         });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Attempt, NodeNumber, Recall, Record, VersionVector};
+use muster_ring_core::{Attempt, NodeNumber, Recall, Record, Seen};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::rpc::{Request, RpcClient};
@@ -95,8 +95,8 @@ pub(crate) struct RingChange {
     pub(crate) id: u64,
     /// How long ago it was first sent; `None`: it is new.
     pub(crate) sent_before: Option<Duration>,
-    /// The versions that the client has read and now replaces; `None`: all.
-    pub(crate) seen: Option<VersionVector>,
+    /// The versions that the client has read and now replaces.
+    pub(crate) seen: Seen,
     /// `None` deletes the key.
     pub(crate) value: Option<Bytes>,
     /// The `Content-Type` for reads.
@@ -161,9 +161,10 @@ pub(crate) enum RingError {
     /// Too few owners have answered a write, but some owners may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values.
+    /// The key has too many concurrent values. Release 3.5 expects a `context`. It stays empty, because the client has
+    /// not seen these values.
     #[error(
-        "the key has {} concurrent values or {} MiB of them; read them, and write with their context: {context}",
+        "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and write with the context of that answer",
         muster_ring_core::record::MAX_SIBLINGS,
         muster_ring_core::record::MAX_SIBLING_BYTES >> 20
     )]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use muster_ring_core::{Actor, Write};
+use muster_ring_core::{Actor, Seen, Write};
 use uuid::Uuid;
 
 use super::*;
@@ -17,7 +17,7 @@ fn open(dir: &Path) -> RingStore {
 
 fn write(id: u64, now: u64, value: Option<&str>) -> Write {
     let value = value.map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    Write { id, is_repeated: false, actor: Actor(id), now, seen: None, value, content_type: None }
+    Write { id, is_repeated: false, actor: Actor(id), now, seen: Seen::All, value, content_type: None }
 }
 
 fn record(id: u64, value: &str) -> Record {
