@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
+use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring as Layout, RingNode};
 use muster_client::http::{Consistency, RingClient, RingEntry, RingWrite};
 use muster_client::{Client, api};
@@ -112,6 +113,7 @@ struct Get {
 #[command(after_help = "Examples:
   muster ring put cart/7 apple
   muster ring put photo.jpg < photo.jpg
+  muster ring put session/41 alice --ttl 30m
 
 To change a value without losing what others write meanwhile:
   context=$(muster ring get cart/7 -o json | jq -r .context)
@@ -127,6 +129,10 @@ struct Put {
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
+
+    /// Let the value expire this long after the write, such as 30m
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
 
     #[command(flatten)]
     options: WriteOptions,
@@ -189,10 +195,13 @@ impl Ring {
             Some(Action::Forget(forget)) => forget.run(&ring, format).await,
             Some(Action::Get(get)) => get.run(&ring, format).await,
             Some(Action::List(List { prefix })) => list(&ring, &prefix, format).await,
-            Some(Action::Put(Put { key, value, content_type, options })) => {
+            Some(Action::Put(Put { key, value, content_type, ttl, options })) => {
                 let mut write = ring.put(&key, put::value(value, "muster ring put")?);
                 if let Some(content_type) = content_type {
                     write = write.content_type(content_type);
+                }
+                if let Some(Span(ttl)) = ttl {
+                    write = write.ttl(ttl);
                 }
                 options.send(write, "stored", &key, format).await
             }

@@ -15,6 +15,8 @@ use super::error::Error;
 use super::target::{Target, add_query};
 use super::transport::{Answer, Request, Server};
 use super::write::{Call, Write};
+use crate::api::lease::MIN_TTL;
+use crate::api::quantity::Span;
 use crate::api::ring::{Forget, KeyOwners, Ring, RingKeys, Siblings};
 use crate::api::{Key, header};
 
@@ -80,6 +82,8 @@ pub struct RingEntry {
     pub value: Option<Bytes>,
     /// The content type of the value.
     pub content_type: Option<String>,
+    /// The time until the value expires. Only [`RingGet::siblings`] and [`RingGet::resolve`] tell it.
+    pub ttl: Option<Duration>,
     /// How many values the key has, usually 1. More: clients have written it at the same time. A delete counts too.
     pub siblings: usize,
     /// Names the values that this read has returned, for [`RingWrite::context`]. An absent key has a context as well.
@@ -212,7 +216,8 @@ impl RingGet {
         let all: Siblings = answer.json(false)?;
         let entries = all.siblings.into_iter().map(|sibling| {
             let value = sibling.value.map(|text| STANDARD.decode(text)).transpose()?.map(Bytes::from);
-            Ok(RingEntry { value, content_type: sibling.content_type, ..latest.clone() })
+            let ttl = sibling.ttl_ms.map(Duration::from_millis);
+            Ok(RingEntry { value, content_type: sibling.content_type, ttl, ..latest.clone() })
         });
         match entries.collect::<Result<Vec<_>, base64::DecodeError>>() {
             Ok(entries) if !entries.is_empty() => Ok(entries),
@@ -223,7 +228,7 @@ impl RingGet {
     /// Reads the key. If it has several values, this replaces them with the result of `merge`, and returns that.
     ///
     /// `merge` receives the [siblings](Self::siblings). It returns `None` to delete the key. The new value has the content
-    /// type of the latest one. The consistency and the time-out apply to the read, and again to the write.
+    /// type and the expiry of the latest one. The consistency and the time-out apply to the read, and again to the write.
     ///
     /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1.
     ///
@@ -243,7 +248,7 @@ impl RingGet {
             return Ok(siblings.remove(0));
         }
         let latest = siblings.iter().find(|sibling| sibling.value.is_some()).unwrap_or(&siblings[0]);
-        let RingEntry { key, content_type, context, .. } = latest.clone();
+        let RingEntry { key, content_type, ttl, context, .. } = latest.clone();
         let value = merge(siblings).map(Bytes::from);
         let content_type = content_type.filter(|_| value.is_some());
         let method = if value.is_some() { Method::PUT } else { Method::DELETE };
@@ -252,10 +257,14 @@ impl RingGet {
         if let Some(content_type) = &content_type {
             change = change.content_type(content_type);
         }
+        let ttl = ttl.filter(|_| value.is_some()).map(|ttl| ttl.max(MIN_TTL));
+        if let Some(ttl) = ttl {
+            change = change.ttl(ttl);
+        }
         let stored = change.context(&context).consistency(consistency).await?;
         // The context from a node of release 3.5 would also cover the unseen values.
         let context = if stored.siblings == 1 { stored.context } else { context };
-        Ok(RingEntry { key, value, content_type, siblings: stored.siblings, context })
+        Ok(RingEntry { key, value, content_type, ttl, siblings: stored.siblings, context })
     }
 
     /// Returns the answer, also as the latest value.
@@ -275,6 +284,7 @@ impl RingGet {
             key: key.to_string(),
             value: is_present.then(|| answer.body.clone()),
             content_type: answer.text(CONTENT_TYPE.as_str()).filter(|_| is_present).map(str::to_owned),
+            ttl: None,
             siblings: siblings_of(&answer),
             context,
         };
@@ -294,6 +304,12 @@ impl RingWrite {
     /// Sets the value's media type, such as `application/json`. Readers receive it as the `Content-Type`.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         self.write.header(CONTENT_TYPE, content_type.into());
+        self
+    }
+
+    /// Lets the value of a put expire this long after the write, by the clocks of the nodes. At least 1 s.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.query("ttl", Span(ttl));
         self
     }
 
@@ -385,8 +401,14 @@ mod tests {
         .await;
         let client = client(&node).await;
         let latest = client.get("k").await.unwrap();
-        let deleted =
-            RingEntry { key: "k".into(), value: None, content_type: None, siblings: 2, context: "seen".into() };
+        let deleted = RingEntry {
+            key: "k".into(),
+            value: None,
+            content_type: None,
+            ttl: None,
+            siblings: 2,
+            context: "seen".into(),
+        };
         assert_eq!(latest, deleted);
         let red = RingEntry { value: Some("red".into()), content_type: Some("a/b".into()), ..deleted.clone() };
         assert_eq!(client.get("k").siblings().await.unwrap(), [deleted, red]);

@@ -54,7 +54,7 @@ impl Write {
         Self { client: client.clone(), method, target, headers: HeaderMap::new(), body, timeout: None }
     }
 
-    fn query(&mut self, name: &str, value: impl std::fmt::Display) {
+    pub(super) fn query(&mut self, name: &str, value: impl std::fmt::Display) {
         if let Ok(target) = &mut self.target {
             add_query(target, name, value);
         }

@@ -23,6 +23,10 @@ pub struct Sibling {
     /// The `Content-Type` of the write, if it had one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub content_type: Option<String>,
+    /// Milliseconds until the value expires; absent if it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub ttl_ms: Option<u64>,
 }
 
 /// The answer to a write.

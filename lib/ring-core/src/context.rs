@@ -130,7 +130,9 @@ mod tests {
     fn put(record: &mut Record, id: u64, actor: u64, seen: Seen) {
         let value = Some("value".into());
         let actor = Actor(actor);
-        record.write(Write { id, is_repeated: false, actor, now: 0, seen, value, content_type: None }).unwrap();
+        record
+            .write(Write { id, is_repeated: false, actor, now: 0, seen, value, metadata: Default::default() })
+            .unwrap();
     }
 
     proptest! {

@@ -21,6 +21,7 @@
 
 pub mod context;
 pub mod layout;
+mod metadata;
 pub mod operation;
 pub mod placement;
 pub mod plan;
@@ -30,6 +31,7 @@ pub mod record;
 
 pub use context::{ContextError, Seen};
 pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
+pub use metadata::Metadata;
 pub use operation::{Coordinator, Operation, Output, Reply};
 pub use recent::{Attempt, Recall, Recent};
 pub use record::{Actor, Dot, Record, Version, VersionVector, Write};

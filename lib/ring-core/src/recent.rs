@@ -120,7 +120,15 @@ mod tests {
         let actor = Actor(1);
         let mut record = Record::default();
         record
-            .write(Write { id: 7, is_repeated: false, actor, now: 1, seen: Seen::All, value: None, content_type: None })
+            .write(Write {
+                id: 7,
+                is_repeated: false,
+                actor,
+                now: 1,
+                seen: Seen::All,
+                value: None,
+                metadata: Default::default(),
+            })
             .unwrap();
         let mut recent = Recent::new(AT(100));
         recent.note(&record, AT(110));

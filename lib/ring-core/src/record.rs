@@ -22,6 +22,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
 use crate::context::{MAX_PAIRS, Seen};
+use crate::metadata::Metadata;
 
 /// The most concurrent values of a key. Only clients that write without reading reach this limit.
 pub const MAX_SIBLINGS: usize = 64;
@@ -138,8 +139,8 @@ pub struct Write {
     pub seen: Seen,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
-    /// The `Content-Type` for reads.
-    pub content_type: Option<String>,
+    /// The content type and the expiry of the value.
+    pub metadata: Metadata,
 }
 
 /// A value, and the write that it came with.
@@ -149,10 +150,17 @@ pub struct Version<V = Bytes> {
     pub dot: Dot,
     /// The [`Write::id`].
     pub write: u64,
-    /// `None`: the key was deleted.
+    /// `None`: the key was deleted, or the value has expired.
     pub value: Option<V>,
-    /// The `Content-Type` for reads.
-    pub content_type: Option<String>,
+    /// The content type and the expiry of the value.
+    pub metadata: Metadata,
+}
+
+impl Version {
+    /// The timestamp from which the version has no value, if it is a delete or has expired.
+    fn deleted_at(&self) -> Option<u64> {
+        self.value.is_none().then(|| self.dot.timestamp.max(self.metadata.expires.unwrap_or(0)))
+    }
 }
 
 /// An owner's copy of a key. The default is that of a key that was never written.
@@ -175,11 +183,11 @@ impl Record<&[u8]> {
     /// # Panics
     /// When the record was not decoded from `encoded`.
     pub fn share(self, encoded: &Bytes) -> Record {
-        let share = |Version { dot, write, value, content_type }| Version {
+        let share = |Version { dot, write, value, metadata }| Version {
             dot,
             write,
             value: Option::map(value, |value| encoded.slice_ref(value)),
-            content_type,
+            metadata,
         };
         Record { vector: self.vector, versions: self.versions.into_iter().map(share).collect() }
     }
@@ -222,7 +230,7 @@ impl Record {
     /// # Errors
     /// When the record has too many versions that the writer has not seen, or too long ones. Nothing changes then.
     pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
-        let Write { id, actor, now, seen, value, content_type, .. } = write;
+        let Write { id, actor, now, seen, value, metadata, .. } = write;
         let keeps = |version: &Version| !seen.covers(version.dot);
         let kept: Vec<&Version> = self.versions.iter().filter(|version| keeps(version)).collect();
         let bytes: usize = kept.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
@@ -239,7 +247,7 @@ impl Record {
         }
         let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
         self.vector.extend([(actor, dot.timestamp)]);
-        self.versions.push(Version { dot, write: id, value, content_type });
+        self.versions.push(Version { dot, write: id, value, metadata });
         self.sort();
         Ok(dot)
     }
@@ -254,6 +262,28 @@ impl Record {
         self.versions.iter().all(|version| version.value.is_none())
     }
 
+    /// The timestamp from which the key has no value, if all its versions are deletes.
+    pub fn deleted_at(&self) -> Option<u64> {
+        self.versions.iter().try_fold(self.vector.latest(), |last, version| Some(last.max(version.deleted_at()?)))
+    }
+
+    /// The timestamp at which the first of its values expires.
+    pub fn next_expiry(&self) -> Option<u64> {
+        let values = self.versions.iter().filter(|version| version.value.is_some());
+        values.filter_map(|version| version.metadata.expires).min()
+    }
+
+    /// Turns the values that have expired before `now` into deletes. They keep their dots. So the record's digest stays
+    /// the same, and the delete hides no concurrent refresh.
+    pub fn expire(&mut self, now: u64) {
+        for version in &mut self.versions {
+            if version.metadata.expires.is_some_and(|expires| expires < now) {
+                version.value = None;
+                version.metadata.content_type = None;
+            }
+        }
+    }
+
     /// Whether one of its values may have been deleted, and the tombstone removed, while the horizon moved from `then`
     /// to `horizon`. A node that merged this record would bring the value back.
     pub fn may_be_deleted(&self, then: u64, horizon: u64) -> bool {
@@ -264,11 +294,11 @@ impl Record {
     /// A key that was deleted before `horizon` counts as never written. Beside a value, an old tombstone stays only if it is
     /// the latest version, because reads would find the value without it.
     pub fn forget_deletes(&mut self, horizon: u64) {
-        let is_old = |version: &Version| version.value.is_none() && version.dot.timestamp < horizon;
+        let is_old = |version: &Version| version.deleted_at().is_some_and(|deleted| deleted < horizon);
         if self.is_present() {
             self.versions.retain(|version| !is_old(version));
         }
-        if self.is_deleted() && self.vector.latest() < horizon {
+        if self.deleted_at().is_some_and(|deleted| deleted < horizon) {
             *self = Self::default();
         }
     }
@@ -310,7 +340,7 @@ mod tests {
 
     fn write(id: u64, actor: u64, seen: Option<VersionVector>) -> Write {
         let seen = seen.map_or(Seen::All, Seen::Through);
-        Write { id, is_repeated: false, actor: Actor(actor), now: 0, seen, value: None, content_type: None }
+        Write { id, is_repeated: false, actor: Actor(actor), now: 0, seen, value: None, metadata: Default::default() }
     }
 
     fn event() -> impl Strategy<Value = Event> {
@@ -417,6 +447,29 @@ mod tests {
             .unwrap();
         record.forget_deletes(u64::MAX);
         assert_eq!(record.versions().iter().map(|version| version.write).collect::<Vec<_>>(), [3, 1]);
+    }
+
+    #[test]
+    fn an_expired_value_is_a_delete() {
+        let put = |id, expires| {
+            let metadata = Metadata { content_type: None, expires };
+            Write { value: Some("red".into()), metadata, ..write(id, id, Some(VersionVector::default())) }
+        };
+        let mut record = Record::default();
+        record.write(put(1, Some(200))).unwrap();
+        record.write(put(2, Some(100))).unwrap();
+        let mut refreshed = record.clone();
+        refreshed.write(put(3, None)).unwrap();
+        record.expire(101);
+        record.forget_deletes(150);
+        assert_eq!((record.is_present(), record.next_expiry()), (false, Some(200)), "the older sibling stays hidden");
+        record.expire(201);
+        refreshed.merge(&record);
+        assert!(refreshed.is_present());
+        record.forget_deletes(200);
+        assert_eq!(record.deleted_at(), Some(200));
+        record.forget_deletes(201);
+        assert_eq!(record, Record::default());
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl World {
         let actor = Actor(at as u64);
         let now = self.timestamp(at);
         let seen = seen.map_or(Seen::All, Seen::Through);
-        let write = Write { id, is_repeated: false, actor, now, seen, value, content_type: None };
+        let write = Write { id, is_repeated: false, actor, now, seen, value, metadata: Default::default() };
         let copy = &mut self.owners[at].copy;
         copy.record.write(write.clone()).unwrap();
         copy.model.write(write).unwrap();

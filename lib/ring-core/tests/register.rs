@@ -282,7 +282,7 @@ impl World {
             now: u64::from(me.0) * 100 + at as u64,
             seen: Seen::All,
             value: Some(Bytes::copy_from_slice(&(id as u32 + 1).to_le_bytes())),
-            content_type: None,
+            metadata: Default::default(),
         });
         let coordinator = Coordinator { me, away: [NodeNumber(self.random.random_range(0..2 * NODES))].into() };
         let operation = Operation::new(coordinator, slot(&node.layout).clone(), Consistency::Quorum, write);

@@ -139,7 +139,15 @@ impl Run {
         self.now += MINUTE;
         let actor = Actor(number(node).0.into());
         let value = (value != "-").then(|| Bytes::from(value.to_owned()));
-        Write { id: self.now, is_repeated: false, actor, now: self.now, seen: Seen::All, value, content_type: None }
+        Write {
+            id: self.now,
+            is_repeated: false,
+            actor,
+            now: self.now,
+            seen: Seen::All,
+            value,
+            metadata: Default::default(),
+        }
     }
 
     /// Commits the next change, if there is one. Each node that answers reports that it has copied its slots.

@@ -114,6 +114,27 @@ async fn concurrent_values_stay_until_a_write_replaces_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_value_expires_unless_it_is_refreshed() {
+    let cluster = Cluster::start(3).await;
+    let ring = cluster.client().ring();
+    let hour = Duration::from_secs(3_600);
+    for key in ["refreshed", "lasting", "short"] {
+        run("muster", &["ring", "put", key, "alice", "--ttl", "1s", "--endpoint", &cluster.endpoint(0)], b"")
+            .await
+            .exits(0);
+    }
+    ring.put("lasting", "alice").await.unwrap();
+    ring.put("refreshed", "alice").ttl(hour).context("none").await.unwrap();
+    eventually("the value expires", SOON, async || (get(&cluster, 1, "short").await.status == 404).then_some(())).await;
+    assert_eq!(ring.keys("", None).await.unwrap().keys, ["lasting", "refreshed"]);
+    ring.get("refreshed").resolve(|_| Some(b"merged".to_vec())).await.unwrap();
+    let merged = ring.get("refreshed").siblings().await.unwrap();
+    assert!((Some(hour / 2)..=Some(hour)).contains(&merged[0].ttl), "{merged:?}");
+    cluster.http.put(at(&cluster, 0, "/d/key?ttl=0s"), "x").expect(400).await;
+    cluster.http.delete(at(&cluster, 0, "/d/key?ttl=1s")).expect(400).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_library_resolves_siblings() {
     let cluster = Cluster::start(1).await;
     let ring = cluster.client().ring();

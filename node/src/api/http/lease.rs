@@ -235,7 +235,8 @@ pub(super) fn lifetime(ttl: Option<Duration>, lease: Option<LeaseId>) -> Result<
     }
 }
 
-fn millis(ttl: Duration) -> Result<u64, ApiError> {
+/// Checks a `ttl`, and returns it in milliseconds.
+pub(super) fn millis(ttl: Duration) -> Result<u64, ApiError> {
     if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
         let given = Span(ttl);
         let least = Span(MIN_TTL);

@@ -15,7 +15,8 @@ use muster_api::users::{Access, Space};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Seen, Version};
+use muster_ring_core::record::{milliseconds, timestamp};
+use muster_ring_core::{Metadata, Seen, Version};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,9 +25,9 @@ use super::kv::{content_type, value_headers};
 #[cfg(test)]
 use super::openapi::{params, responses::*};
 use super::query::{Query, bad};
-use super::{answer, body, idempotency};
+use super::{answer, body, idempotency, lease};
 use crate::api::AppState;
-use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest};
+use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest, clock};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -74,7 +75,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
             let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context.clone()) };
             answer::counted(response, request, &app.outgoing)?
         }
-        [Version { value: Some(value), content_type, .. }, ..] => {
+        [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, ..] => {
             let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), value.clone())?);
             value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
             response
@@ -88,7 +89,8 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
 fn as_json(versions: &[Version], context: String) -> HttpResponse {
     let sibling = |version: &Version| Sibling {
         value: version.value.as_ref().map(|value| STANDARD.encode(value)),
-        content_type: version.content_type.clone(),
+        content_type: version.metadata.content_type.clone(),
+        ttl_ms: version.metadata.expires.map(|expires| milliseconds(expires.saturating_sub(clock()))),
     };
     answer::ok(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
 }
@@ -109,7 +111,7 @@ fn parts(versions: &[Version]) -> HttpResponse {
     let boundary = Uuid::new_v4().simple().to_string();
     let mut body = Vec::new();
     for version in versions {
-        let head = match (&version.value, &version.content_type) {
+        let head = match (&version.value, &version.metadata.content_type) {
             (None, _) => format!("{}: true", muster::DELETED),
             (Some(_), Some(content_type)) => format!("{}: {content_type}", header::CONTENT_TYPE),
             (Some(_), None) => format!("{}: application/octet-stream", header::CONTENT_TYPE),
@@ -163,7 +165,10 @@ fn allowed(app: &AppState, request: &HttpRequest, raw_key: &str, access: Access)
 /// Write a key of the ring.
 #[cfg_attr(test, utoipa::path(
     method(put, post), path = "/d/{key}", tag = "ring", operation_id = "putRingKey",
-    params(params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingWriteHeaders, params::RingWrite),
+    params(
+        ("ttl" = Option<String>, Query, description = "The value expires this long after the write, such as 30m."),
+        params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingWriteHeaders, params::RingWrite,
+    ),
     request_body(
         description = "The value: any bytes. The node takes any `Content-Type`, and returns it to readers.",
         content((inline(Binary) = "application/octet-stream")),
@@ -184,11 +189,14 @@ pub(super) async fn put(
 ) -> Result<HttpResponse, ApiError> {
     let key = allowed(app, request, raw_key, Access::Write)?;
     let content_type = content_type(request)?;
-    let options = write_options(request, key.as_str())?;
+    let mut query = Query::parse(request.query_string())?;
+    let ttl = query.duration("ttl")?.map(lease::millis).transpose()?;
+    let options = write_options(request, query, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     allowed(app, request, raw_key, Access::Write)?;
-    write(app, key, Some(value), content_type, options).await
+    let expires = ttl.map(|ttl| clock().saturating_add(timestamp(ttl)));
+    write(app, key, Some(value), Metadata { content_type, expires }, options).await
 }
 
 /// Delete a key of the ring.
@@ -204,21 +212,21 @@ pub(super) async fn put(
 ))]
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = allowed(app, request, raw_key, Access::Write)?;
-    let options = write_options(request, key.as_str())?;
-    write(app, key, None, None, options).await
+    let options = write_options(request, Query::parse(request.query_string())?, key.as_str())?;
+    write(app, key, None, Metadata::default(), options).await
 }
 
 async fn write(
     app: &AppState,
     name: String,
     value: Option<Bytes>,
-    content_type: Option<String>,
+    metadata: Metadata,
     options: WriteOptions,
 ) -> Result<HttpResponse, ApiError> {
     let WriteOptions { id, sent_before, seen, consistency, timeout } = options;
     // With another value, the same `Idempotency-Key` marks another write.
     let id = id ^ value.as_ref().map_or(0, |value| xxh3_64(value));
-    let change = RingChange { id, sent_before, seen, value, content_type };
+    let change = RingChange { id, sent_before, seen, value, metadata };
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
     let context = found.record.context(name.as_bytes(), |version| version.write == id);
@@ -247,8 +255,7 @@ struct WriteOptions {
     timeout: Duration,
 }
 
-fn write_options(request: &HttpRequest, key: &str) -> Result<WriteOptions, ApiError> {
-    let mut query = Query::parse(request.query_string())?;
+fn write_options(request: &HttpRequest, mut query: Query<'_>, key: &str) -> Result<WriteOptions, ApiError> {
     let (consistency, timeout) = options(&mut query, "w")?;
     let sent_before = query.duration("sent_before")?;
     query.finish()?;
@@ -357,7 +364,7 @@ mod tests {
             dot: Dot { timestamp: 1, actor: Actor(1) },
             write: 1,
             value: value.map(Bytes::from),
-            content_type: content_type.map(str::to_owned),
+            metadata: Metadata { content_type: content_type.map(str::to_owned), expires: None },
         };
         let response =
             parts(&[version(Some("a\r\n--b"), Some("text/plain")), version(None, None), version(Some(""), None)]);

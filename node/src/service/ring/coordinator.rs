@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
+use super::clock;
 use super::hints::Hints;
 use super::metrics::RingMetrics;
 use super::planner::Planner;
@@ -51,7 +52,10 @@ impl Coordinator {
 
     /// Reads or writes a key. The first request of a cluster creates the ring.
     pub(super) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
-        let result = self.ask_owners(request).await;
+        let mut result = self.ask_owners(request).await;
+        if let Ok(found) = &mut result {
+            found.record.expire(clock());
+        }
         self.metrics.answered(&result);
         result
     }
@@ -117,9 +121,16 @@ impl Coordinator {
 
     /// Keeps the features of release 3.6 from owners that cannot decode them.
     async fn fit_to_version(&self, change: &mut RingChange, deadline: Instant) -> Result<(), RingError> {
-        if matches!(change.seen, Seen::Only(_)) && !self.shared.view.reaches(ClusterVersion::V3_6, deadline).await {
-            change.seen = Seen::nothing();
+        let expires = change.metadata.expires.is_some();
+        let needs_version = expires || matches!(change.seen, Seen::Only(_));
+        if !needs_version || self.shared.view.reaches(ClusterVersion::V3_6, deadline).await {
+            return Ok(());
         }
+        if expires {
+            return Err(RingError::NotReady("`ttl` needs release 3.6 on all nodes; finish the upgrade".to_owned()));
+        }
+        // The write leaves one more sibling, but loses none.
+        change.seen = Seen::nothing();
         Ok(())
     }
 
@@ -203,7 +214,7 @@ impl Coordinator {
             now: self.shared.replica.actors.timestamp(&layout),
             seen: change.seen,
             value: change.value,
-            content_type: change.content_type,
+            metadata: change.metadata,
         });
         let is_away = |node: &NodeNumber| self.shared.live_id(&layout, *node).is_none();
         let away = slot.readers().iter().copied().filter(is_away).collect();

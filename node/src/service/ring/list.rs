@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use muster_ring_core::{HashRange, NodeNumber};
 use uuid::Uuid;
 
-use super::CALL_TIMEOUT;
 use super::shared::RingShared;
 use super::wire::{KeysQuery, RingAnswer, RingCall};
+use super::{CALL_TIMEOUT, clock};
 use crate::storage::state::StateError;
 
 /// A page of keys.
@@ -88,7 +88,7 @@ pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAn
     let slots = slots.iter().copied().collect::<BTreeSet<_>>();
     let wanted = slots.clone();
     let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
-    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, owns).await?;
+    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, clock(), owns).await?;
     // The node may have removed records meanwhile. After a split, the numbers name other slots.
     let now = shared.layout();
     let me = now.number(shared.me).filter(|_| now.slots.len() == slot_count);

@@ -54,6 +54,6 @@ pub(crate) const COPIES: usize = 3;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This machine's clock, as a timestamp.
-fn clock() -> u64 {
+pub(crate) fn clock() -> u64 {
     timestamp(world::wall_clock().as_millis() as u64)
 }

@@ -88,6 +88,11 @@ impl Repairer {
             return Ok(());
         }
         let store = self.shared.replica.store().await?;
+        if store.next_expiry().await?.is_some_and(|expiry| expiry < clock())
+            && let Some(now) = self.slowest_clock(peers.iter().map(|(_, member)| member.id).collect()).await
+        {
+            store.expire(now).await?;
+        }
         store.forget_deletes(layout.horizon).await?;
         #[cfg(simulated)]
         store.forget_deletes(super::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
@@ -119,6 +124,22 @@ impl Repairer {
             }
         }
         Ok(())
+    }
+
+    /// The earliest time on the clocks of this node and its peers, so that one wrong clock destroys no value. `None`: no
+    /// peer has answered.
+    async fn slowest_clock(&self, peers: Vec<Uuid>) -> Option<u64> {
+        let ask = async |id: &Uuid| match self
+            .shared
+            .calls
+            .call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT)
+            .await
+        {
+            Ok(RingAnswer::Report(report)) => Some(report.now),
+            _ => None,
+        };
+        let clocks: Vec<u64> = join_all(peers.iter().map(ask)).await.into_iter().flatten().collect();
+        (peers.is_empty() || !clocks.is_empty()).then(|| clocks.into_iter().fold(clock(), u64::min))
     }
 
     /// Sends missed writes to the owners that are back, until the node stops.
@@ -272,10 +293,12 @@ impl Comparison<'_> {
         let name = key.name();
         let Some(epoch) = self.shared.layouts.epoch_of(&name, self.me) else { return Ok(Exchanged::default()) };
         let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
-        let Ok(RingAnswer::Copy(theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
+        let Ok(RingAnswer::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
             return Ok(Exchanged::default());
         };
         self.shared.throttle.spend(cost(&name, &theirs)).await;
+        // This node may have forgotten the record already.
+        theirs.expire(self.layout.horizon.min(clock()));
         self.store.load(key).await?;
         let before = self.store.latest(key)?;
         let merging = {

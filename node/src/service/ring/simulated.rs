@@ -72,7 +72,7 @@ impl SimulatedRing {
             sent_before: None,
             seen: seen.map_or(Seen::All, Seen::Through),
             value,
-            content_type: None,
+            metadata: Default::default(),
         });
         let key = Bytes::copy_from_slice(key.as_bytes());
         let found = self.0.request(RingRequest { key, change, consistency, timeout }).await;

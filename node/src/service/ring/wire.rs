@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Attempt, NodeNumber, Recall, Record, Seen};
+use muster_ring_core::{Attempt, Metadata, NodeNumber, Recall, Record, Seen};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::rpc::{Request, RpcClient};
@@ -99,8 +99,8 @@ pub(crate) struct RingChange {
     pub(crate) seen: Seen,
     /// `None` deletes the key.
     pub(crate) value: Option<Bytes>,
-    /// The `Content-Type` for reads.
-    pub(crate) content_type: Option<String>,
+    /// The content type and the expiry of the value.
+    pub(crate) metadata: Metadata,
 }
 
 /// The answer to a [`RingCall`].

@@ -10,7 +10,7 @@ use muster_cluster::world::spawn_blocking;
 use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
-use super::rows::{listed, tombstone};
+use super::rows::{list_rows, listed};
 use super::{Failure, RingKey, StoreShared, closed, failed};
 use crate::storage::log::Record as LogEntry;
 use crate::storage::state::{APPLIED, Applied, Engine, StateError, applied};
@@ -42,27 +42,31 @@ pub(super) struct Merged {
     key: RingKey,
     /// `None`: the key is forgotten.
     row: Option<Bytes>,
-    /// Whether lists have the key from now on; `None`: that does not change.
-    is_listed: Option<bool>,
-    /// The timestamp of its tombstone.
-    deleted: Option<u64>,
+    /// The changed rows of the lists, in order; `None`: removed.
+    lists: Vec<(Vec<u8>, Option<Bytes>)>,
 }
 
 impl Merged {
-    pub(super) fn encode(index: u64, key: RingKey, record: &Record, was_present: bool) -> Result<Self, StateError> {
+    /// `before` has the [`list_rows`] of the previous record.
+    pub(super) fn encode(
+        index: u64,
+        key: RingKey,
+        record: &Record,
+        before: Vec<(Vec<u8>, Bytes)>,
+    ) -> Result<Self, StateError> {
         let mut payload = Vec::with_capacity(key.0.len() + record.size() + 16);
         postcard::to_io(&key.0, &mut payload).map_err(failed)?;
         let start = payload.len();
         postcard::to_io(record, &mut payload).map_err(failed)?;
         let entry = LogEntry { position: Position { term: 0, index }, payload: payload.into() };
         let is_kept = *record != Record::default();
-        Ok(Self {
-            row: is_kept.then(|| entry.payload.slice(start..)),
-            is_listed: Some(record.is_present()).filter(|is_present| *is_present != was_present),
-            deleted: (is_kept && record.is_deleted()).then(|| record.vector().latest()),
-            entry,
-            key,
-        })
+        let after = list_rows(&key, record);
+        let mut lists = Vec::new();
+        if after != before {
+            lists.extend(before.into_iter().map(|(row, _)| (row, None)));
+            lists.extend(after.into_iter().map(|(row, value)| (row, Some(value))));
+        }
+        Ok(Self { row: is_kept.then(|| entry.payload.slice(start..)), lists, entry, key })
     }
 }
 
@@ -127,7 +131,10 @@ impl StoreShared {
                     postcard::from_bytes(&payload).map_err(|_| damaged("an entry cannot be read"))?;
                 waiting.recent.note(&record, self.recalls_since.elapsed());
                 if position.index >= after(applied) {
-                    records.push(Merged::encode(position.index, RingKey(key), &record, !record.is_present())?);
+                    let key = RingKey(key);
+                    // The previous record may have been listed. A sweep removes its other rows.
+                    let before = vec![(listed(key.key()), Bytes::new())];
+                    records.push(Merged::encode(position.index, key, &record, before)?);
                 }
             }
             self.commit(&records)?;
@@ -139,13 +146,8 @@ impl StoreShared {
     fn commit(&self, records: &[Merged]) -> Result<(), StateError> {
         let Some(position) = records.last().map(|last| last.entry.position) else { return Ok(()) };
         let mut rows = BTreeMap::new();
-        for Merged { key, row, is_listed, deleted, .. } in records {
-            if let Some(is_listed) = is_listed {
-                rows.insert(listed(key.key()), is_listed.then(|| Bytes::copy_from_slice(&key.hash().to_be_bytes())));
-            }
-            if let Some(timestamp) = deleted {
-                rows.insert(tombstone(*timestamp, &key.0), Some(Bytes::new()));
-            }
+        for Merged { key, row, lists, .. } in records {
+            rows.extend(lists.iter().cloned());
             rows.insert(key.0.to_vec(), row.clone());
         }
         rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(failed)?.into()));

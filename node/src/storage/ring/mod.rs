@@ -6,20 +6,20 @@
 //!
 //! - A record is only ever merged with another one, so the order of two merges does not matter.
 //! - Readers see what is on the disk. A crash loses nothing that was answered or read.
-//! - Rows are sorted by the hash of their keys, so the keys of a slot are neighbours. Two further lists have the keys with
-//!   a value in alphabetical order, and the tombstones by their timestamps.
+//! - Rows are sorted by the hash of their keys, so the keys of a slot are neighbours. Further lists have the keys with a
+//!   value in alphabetical order, and the tombstones and expiring values by their timestamps.
 
 mod journal;
 mod member;
 mod ranges;
 mod rows;
 mod scanner;
+mod sweeps;
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,7 +28,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use muster_cluster::world::spawn_blocking;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
@@ -43,7 +42,7 @@ pub use self::member::RingMember;
 use self::ranges::RangeSum;
 pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
-use self::rows::{KEY, TOMBSTONE, listed, tombstone};
+use self::rows::{KEY, list_rows, listed};
 use self::scanner::Scanner;
 use super::log::{Log, LogOptions};
 use super::state::{Cache, Engine, Generation, StateError};
@@ -51,8 +50,6 @@ use super::{OpenError, StorageOptions};
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
 
-/// Tombstones that are removed together.
-const TOGETHER: usize = 1024;
 /// 64 MiB: if more than this waits for the disk, further merges are refused.
 const MAX_WAITING: usize = 64 << 20;
 /// A read of the tables fails after 2 s, so that `/metrics` and lists answer while the disk hangs.
@@ -298,12 +295,19 @@ impl RingStore {
     }
 
     /// Merges a record into the latest one, and adds the result to the batch.
-    fn add(
+    fn add(&self, waiting: &mut Waiting, key: RingKey, own: Record, record: &Record) -> Result<Merging, StateError> {
+        let merging = self.change(waiting, key, own, |own| own.merge(record))?;
+        waiting.recent.note(record, self.shared.recalls_since.elapsed());
+        Ok(merging)
+    }
+
+    /// Changes the latest record, drops its old deletes, and adds the result to the batch.
+    fn change(
         &self,
         waiting: &mut Waiting,
         key: RingKey,
         mut own: Record,
-        record: &Record,
+        change: impl FnOnce(&mut Record),
     ) -> Result<Merging, StateError> {
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
@@ -312,19 +316,20 @@ impl RingStore {
             return Err(StateError(format!("{} MiB of the ring wait for the disk", MAX_WAITING >> 20)));
         }
         let before = key.digest(&own);
-        let was_present = own.is_present();
-        own.merge(record);
+        let expiry = own.next_expiry();
+        let lists = list_rows(&key, &own);
+        change(&mut own);
         own.forget_deletes(self.shared.horizon.load(Ordering::Relaxed));
         let after = key.digest(&own);
-        let is_waiting = after != before || waiting.records.contains_key(&key);
-        if after != before {
+        let has_changed = after != before || own.next_expiry() != expiry;
+        let is_waiting = has_changed || waiting.records.contains_key(&key);
+        if has_changed {
             let index = waiting.next;
-            waiting.batch.push(Merged::encode(index, key.clone(), &own, was_present)?);
+            waiting.batch.push(Merged::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
             waiting.replace(&key, before, after);
             waiting.records.insert(key, (index, own));
         }
-        waiting.recent.note(record, self.shared.recalls_since.elapsed());
         Ok(if is_waiting { self.after_batch(waiting) } else { Merging(None) })
     }
 
@@ -337,43 +342,6 @@ impl RingStore {
         let (done, merging) = oneshot::channel();
         waiting.batch.waiters.push(done);
         Merging(Some(merging))
-    }
-
-    /// Removes the deletes that are older than `horizon`, now and from now on.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub async fn forget_deletes(&self, horizon: u64) -> Result<(), StateError> {
-        self.shared.horizon.store(horizon, Ordering::Relaxed);
-        self.shared.waiting.lock().recent.expire(self.shared.recalls_since.elapsed());
-        let end = tombstone(horizon, &[]);
-        loop {
-            let old = self.shared.generation.engine()?.snapshot();
-            let old = old.range((Bound::Included(&[TOMBSTONE][..]), Bound::Excluded(&end[..]))).take(TOGETHER);
-            let old = old.map(|row| row.map(|(row, _)| row.to_vec())).collect::<Result<Vec<_>, _>>()?;
-            if old.is_empty() {
-                return Ok(());
-            }
-            let keys = old.iter().map(|row| RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())));
-            let keys: Vec<RingKey> = keys.collect();
-            try_join_all(keys.iter().map(|key| self.load(key))).await?;
-            for key in keys {
-                self.merge(key, &Record::default())?;
-            }
-            self.settle().await?;
-            let engine = self.shared.generation.engine()?;
-            engine.commit(&old.into_iter().map(|row| (row, None)).collect(), engine.flushed())?;
-        }
-    }
-
-    /// The timestamp of the oldest tombstone. Its key may have been written since.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub async fn oldest_tombstone(&self) -> Result<Option<u64>, StateError> {
-        let first =
-            self.read(|shared| shared.generation.engine()?.snapshot().prefix(&[TOMBSTONE]).next().transpose()).await?;
-        Ok(first.and_then(|(row, _)| row.get(1..)?.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))))
     }
 
     /// Whether there are no records.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use muster_ring_core::{HashRange, Record};
 use parking_lot::MutexGuard;
 
-use super::rows::{LISTED, key_rows, listed};
+use super::rows::{LISTED, Listing, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
 use crate::storage::state::{Snapshot, StateError};
 
@@ -103,8 +103,8 @@ impl RingStore {
         self.scanner.run(scan).await
     }
 
-    /// Keys with a value that begin with `prefix`, in order, after `after`. `owns` chooses them by their hashes. At most
-    /// `limit`. Also returns whether there are more.
+    /// Keys that begin with `prefix` and have a value at the timestamp `now`, in order, after `after`. `owns` chooses
+    /// them by their hashes. At most `limit`. Also returns whether there are more.
     ///
     /// # Errors
     /// When the disk fails.
@@ -113,6 +113,7 @@ impl RingStore {
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
+        now: u64,
         owns: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<(Vec<Bytes>, bool), StateError> {
         let first = listed(prefix);
@@ -124,11 +125,12 @@ impl RingStore {
             let mut keys = Vec::new();
             let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
             for row in shared.generation.engine()?.snapshot().range(rows) {
-                let (row, hash) = row?;
+                let (row, listing) = row?;
                 if !row.starts_with(&first) {
                     break;
                 }
-                if hash.first_chunk().is_some_and(|hash| owns(u64::from_be_bytes(*hash))) {
+                let is_wanted = |Listing { hash, expires }| owns(hash) && expires.is_none_or(|expires| expires >= now);
+                if Listing::decode(&listing).is_some_and(is_wanted) {
                     if keys.len() == limit {
                         return Ok((keys, true));
                     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use muster_ring_core::{Actor, Seen, Write};
+use muster_ring_core::{Actor, Metadata, Seen, Write};
 use uuid::Uuid;
 
 use super::*;
@@ -17,7 +17,7 @@ fn open(dir: &Path) -> RingStore {
 
 fn write(id: u64, now: u64, value: Option<&str>) -> Write {
     let value = value.map(|value| Bytes::copy_from_slice(value.as_bytes()));
-    Write { id, is_repeated: false, actor: Actor(id), now, seen: Seen::All, value, content_type: None }
+    Write { id, is_repeated: false, actor: Actor(id), now, seen: Seen::All, value, metadata: Default::default() }
 }
 
 fn record(id: u64, value: &str) -> Record {
@@ -49,7 +49,32 @@ async fn deletes_are_forgotten_behind_the_horizon() {
     assert_eq!(store.get(&keys[0]).unwrap(), Record::default());
     assert_eq!(store.versions(HashRange::of(0, 4096)).await.unwrap(), BTreeMap::new());
     assert!(!store.is_empty().unwrap());
-    assert_eq!(store.keys(b"", None, 10, |_| true).await.unwrap(), (vec![Bytes::from("k")], false));
+    assert_eq!(store.keys(b"", None, 10, 0, |_| true).await.unwrap(), (vec![Bytes::from("k")], false));
+}
+
+#[tokio::test]
+async fn an_expired_value_goes_without_a_change_of_the_digest() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let key = RingKey::new(0, b"k");
+    let mut session = Record::default();
+    for expires in [50, 100] {
+        let metadata = Metadata { content_type: None, expires: Some(expires) };
+        session.write(Write { metadata, ..write(expires, 1, Some("alice")) }).unwrap();
+        store.merge(key.clone(), &session).unwrap().await.unwrap();
+    }
+    assert_eq!(store.next_expiry().await.unwrap(), Some(100));
+    store.close().await;
+    let store = open(dir.path());
+    for (now, is_there) in [(100, true), (101, false)] {
+        assert_eq!(store.keys(b"", None, 9, now, |_| true).await.unwrap().0.len(), usize::from(is_there));
+        store.expire(now).await.unwrap();
+        let stored = store.get(&key).unwrap();
+        assert_eq!((stored.is_present(), key.digest(&stored)), (is_there, key.digest(&session)));
+    }
+    assert_eq!((store.next_expiry().await.unwrap(), store.oldest_tombstone().await.unwrap()), (None, Some(100)));
+    store.forget_deletes(101).await.unwrap();
+    assert!(store.is_empty().unwrap());
 }
 
 #[tokio::test]
@@ -86,7 +111,8 @@ async fn present_keys_are_listed_in_order() {
     deleted.write(write(2, 5, None)).unwrap();
     store.merge(RingKey::new(1, b"a/2"), &deleted).unwrap().await.unwrap();
     let keys = async |after: Option<&str>, limit, owned: u64| {
-        let (keys, more) = store.keys(b"a/", after.map(str::as_bytes), limit, move |hash| hash <= owned).await.unwrap();
+        let (keys, more) =
+            store.keys(b"a/", after.map(str::as_bytes), limit, 0, move |hash| hash <= owned).await.unwrap();
         (keys.iter().map(|key| String::from_utf8(key.to_vec()).unwrap()).collect::<Vec<_>>().join(" "), more)
     };
     assert_eq!(keys(None, 9, 9).await, ("a/1 a/3".to_owned(), false));

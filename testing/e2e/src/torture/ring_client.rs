@@ -133,7 +133,7 @@ impl RingExecutor for RingWorker {
 
 fn version(value: Option<String>) -> Version {
     let dot = dot(value.as_deref());
-    Version { dot, write: dot.actor.0, value: value.map(Into::into), content_type: None }
+    Version { dot, write: dot.actor.0, value: value.map(Into::into), metadata: Default::default() }
 }
 
 /// Names a version after its value. Deletes have no value, so no vector covers them.

@@ -125,8 +125,12 @@ impl RingStory {
     fn version(&mut self, value: Option<&str>) -> Version {
         let number = self.record.ring.len() as u64 + 1;
         let dot = Dot { timestamp: number, actor: Actor(number) };
-        let version =
-            Version { dot, write: number, value: value.map(|value| value.to_owned().into()), content_type: None };
+        let version = Version {
+            dot,
+            write: number,
+            value: value.map(|value| value.to_owned().into()),
+            metadata: Default::default(),
+        };
         self.written.extend(value.map(|value| (value.to_owned(), version.clone())));
         version
     }

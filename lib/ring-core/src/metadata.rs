@@ -1,0 +1,59 @@
+//! The metadata of a value, and its encoding.
+
+use serde::{Deserialize, Serialize, Serializer};
+
+/// The metadata of a value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "Encoded<String>")]
+pub struct Metadata {
+    /// The `Content-Type` for reads.
+    pub content_type: Option<String>,
+    /// After this [timestamp](crate::record::timestamp) of the wall clock, the value counts as deleted.
+    pub expires: Option<u64>,
+}
+
+/// Releases before 3.6 have an optional content type in this place. postcard encodes it like the first two variants.
+#[derive(Serialize, Deserialize)]
+enum Encoded<S> {
+    Plain,
+    Typed(S),
+    Expiring(Option<S>, u64),
+}
+
+impl Serialize for Metadata {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let encoded = match (self.content_type.as_deref(), self.expires) {
+            (None, None) => Encoded::Plain,
+            (Some(content_type), None) => Encoded::Typed(content_type),
+            (content_type, Some(expires)) => Encoded::Expiring(content_type, expires),
+        };
+        encoded.serialize(serializer)
+    }
+}
+
+impl From<Encoded<String>> for Metadata {
+    fn from(encoded: Encoded<String>) -> Self {
+        match encoded {
+            Encoded::Plain => Self::default(),
+            Encoded::Typed(content_type) => Self { content_type: Some(content_type), expires: None },
+            Encoded::Expiring(content_type, expires) => Self { content_type, expires: Some(expires) },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lasting_value_is_encoded_as_in_older_releases() {
+        for content_type in [None, Some("a/b".to_owned())] {
+            for expires in [None, Some(7)] {
+                let metadata = Metadata { content_type: content_type.clone(), expires };
+                let bytes = postcard::to_stdvec(&metadata).unwrap();
+                assert_eq!(bytes == postcard::to_stdvec(&content_type).unwrap(), expires.is_none());
+                assert_eq!(postcard::from_bytes(&bytes), Ok(metadata));
+            }
+        }
+    }
+}
