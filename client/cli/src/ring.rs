@@ -153,13 +153,13 @@ struct Del {
 
 /// List the keys of the ring, in byte order
 ///
-/// Keys that were written in the last seconds may be missing. To read their values, use `muster ring get`.
+/// To read their values, use `muster ring get`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster ring list
   muster ring list cart/
 
-Exits with 5 if the owners of some keys do not answer. Those keys are missing in the list.")]
+Exits with 5 if the owners of some keys do not answer. Those keys may be missing in the list.")]
 struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true)]

@@ -161,8 +161,8 @@ impl RingClient {
         RingWrite { write, key, consistency: Consistency::default() }
     }
 
-    /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. Keys of the last seconds may
-    /// be missing. For the next page, pass [`RingKeys::next`].
+    /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. For the next page,
+    /// pass [`RingKeys::next`].
     pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
         let target = Target::new("/d").query("prefix", prefix.into()).query_if("start_after", start_after);
         self.client.look(&target.into_string()).await

@@ -45,14 +45,14 @@ pub struct RingWritten {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingKeys {
-    /// The keys. Those of the last seconds may be missing.
+    /// The keys. A page can be short, or even empty, although further pages follow.
     pub keys: Vec<String>,
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
-    /// Whether an owner of every slot has answered.
+    /// Whether a majority of each slot's owners has answered. The page then reflects all earlier writes of majorities.
     pub complete: bool,
-    /// The slots without an answer. Their keys are missing. `/cluster/ring?key=K` names the slot of a key.
+    /// The other slots. Their keys may be missing or deleted. `/cluster/ring?key=K` names the slot of a key.
     pub missing_slots: Vec<usize>,
 }
 

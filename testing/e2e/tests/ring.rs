@@ -135,6 +135,32 @@ async fn a_value_expires_unless_it_is_refreshed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_complete_list_has_the_writes_that_an_owner_missed() {
+    let mut cluster = Cluster::start(3).await;
+    let keys = |prefix: &'static str| (10..30).map(move |number| format!("{prefix}{number}"));
+    for key in keys("deleted") {
+        cluster.http.put(at(&cluster, 0, &format!("/d/{key}?w=all&timeout=20s")), "x").ok().await;
+    }
+    cluster.nodes[2].kill();
+    for (old, new) in keys("deleted").zip(keys("new")) {
+        cluster.http.delete(at(&cluster, 0, &format!("/d/{old}"))).ok().await;
+        put(&cluster, 0, &new, "x").await;
+    }
+    // The others lose their hints.
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    cluster.start_all().await;
+    let list =
+        async |cluster: &Cluster| run("muster", &["ring", "list", "--endpoint", &cluster.endpoint(2)], b"").await;
+    let listed =
+        eventually("a complete list", SOON, async || Some(list(&cluster).await).filter(|it| it.status == Some(0)));
+    assert_eq!(Vec::from_iter(listed.await.out.lines()), Vec::from_iter(keys("new")));
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    list(&cluster).await.exits(5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_library_resolves_siblings() {
     let cluster = Cluster::start(1).await;
     let ring = cluster.client().ring();

@@ -132,9 +132,8 @@ fn parts(versions: &[Version]) -> HttpResponse {
     params(params::RingListing),
     responses(
         (status = 200, body = RingKeys,
-            description = "One page of keys that have a value, in byte order. Those of the last seconds may be \
-                missing."),
-        BadRequest, Overloaded,
+            description = "One page of keys that have a value, in byte order."),
+        BadRequest, Overloaded, Unavailable,
     ),
 ))]
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
@@ -146,11 +145,15 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     allow()?;
     let after = query.ring_key("start_after")?.map(Bytes::from);
     query.finish()?;
-    let Keys { keys, more, missing } = app.ring.list(prefix.clone(), after, limit).await;
+    let Keys { keys, next, missing } = app.ring.list(prefix.clone(), after, limit).await?;
     allow()?;
-    let keys: Vec<String> = keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
-    let next = keys.last().filter(|_| more).cloned();
-    let response = answer::ok(&RingKeys { keys, next, complete: missing.is_empty(), missing_slots: missing });
+    let text = |key: Bytes| String::from_utf8_lossy(&key).into_owned();
+    let response = answer::ok(&RingKeys {
+        keys: keys.into_iter().map(text).collect(),
+        next: next.map(text),
+        complete: missing.is_empty(),
+        missing_slots: missing.into_iter().collect(),
+    });
     Ok(answer::counted(response, request, &app.outgoing)?)
 }
 

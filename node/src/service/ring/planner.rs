@@ -19,7 +19,7 @@ use super::mover::Mover;
 use super::repairer::Repairer;
 use super::shared::RingShared;
 use super::wire::{RingAnswer, RingCall, RingError};
-use super::{COPIES, clock};
+use super::{CALL_TIMEOUT, COPIES, clock};
 use crate::members::roster::Phase;
 use crate::model::{Author, settings};
 use crate::raft::RollCall;
@@ -77,6 +77,18 @@ impl Planner {
             Ok(Ok(_)) => Ok(()),
             _ => Err(RingError::NotReady("this node has not seen the ring's layout yet".to_owned())),
         }
+    }
+
+    /// Makes sure that this node knows the ring, if there is one. A node that is behind must not take it for empty.
+    pub(super) async fn find_ring(&self) -> Result<(), RingError> {
+        if self.shared.layouts.borrow().version > 0 {
+            return Ok(());
+        }
+        let unknown =
+            |why: String| RingError::NotReady(format!("this node cannot tell whether the ring exists: {why}"));
+        self.keyspace.linearize(Instant::now() + CALL_TIMEOUT).await.map_err(|error| unknown(error.to_string()))?;
+        let version = self.storage.state().layout().borrow().version;
+        self.shared.layouts.catch_up(version).await.map_err(|error| unknown(error.0))
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {

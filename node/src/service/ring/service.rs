@@ -114,8 +114,9 @@ impl Ring {
     }
 
     /// Lists keys, see [`list::list`].
-    pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Keys {
-        list::list(&self.shared, prefix, after, limit).await
+    pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<Keys, RingError> {
+        self.planner.find_ring().await?;
+        Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
 
     /// Serves a connection of a peer, until it ends.

@@ -123,7 +123,7 @@ pub(crate) enum RingAnswer {
     Digests(Option<Vec<u64>>),
     /// `None`: all are the same.
     Versions(Option<Vec<(Bytes, u64)>>),
-    /// `moved`: slots that the node does not serve any more. Some of their keys may be missing.
+    /// `moved`: slots that have taken a step since the caller's layout. Some of their keys may be missing.
     Keys {
         keys: Vec<Bytes>,
         more: bool,
