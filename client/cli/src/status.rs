@@ -151,7 +151,12 @@ fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cel
         status.term.to_string().into(),
         status.revision.to_string().into(),
         last.saturating_sub(status.applied_index).to_string().into(),
-        output::size(disk.log_bytes.saturating_add(disk.state_bytes)).into(),
+        output::size(
+            [disk.log_bytes, disk.state_bytes, disk.history_bytes, disk.ring_bytes]
+                .into_iter()
+                .fold(0, u64::saturating_add),
+        )
+        .into(),
         Cell::new(output::size(disk.free_bytes), if disk.full { Tone::Bad } else { Tone::Plain }),
         format!("{:.1} ms", disk.sync_ms_p99).into(),
         status.version.as_str().into(),
@@ -186,9 +191,11 @@ fn detail(status: &Remote, members: &[Member], format: Format) -> Result<(), Fai
         (
             "disk",
             format!(
-                "log {}, state {}, free {}",
+                "log {}, state {}, history {}, ring {}, free {}",
                 output::size(disk.log_bytes),
                 output::size(disk.state_bytes),
+                output::size(disk.history_bytes),
+                output::size(disk.ring_bytes),
                 output::size(disk.free_bytes)
             ),
         ),

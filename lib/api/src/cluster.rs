@@ -216,6 +216,9 @@ pub struct Disk {
     pub state_bytes: u64,
     /// Size of the history in bytes.
     pub history_bytes: u64,
+    /// Size of the log and the records of the ring in bytes.
+    #[serde(default)]
+    pub ring_bytes: u64,
     /// Free bytes on the file system.
     pub free_bytes: u64,
     /// Bytes that the node wrote to its disk since its start.

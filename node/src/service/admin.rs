@@ -244,6 +244,7 @@ impl Admin {
             log_bytes,
             state_bytes,
             history_bytes: status.history_bytes,
+            ring_bytes: status.ring_bytes,
             free_bytes: disk.free_bytes,
             written_bytes: status.log_written + status.state_written,
             applied_bytes,

@@ -67,6 +67,7 @@ impl Admin {
         into.gauge("muster_disk_log_bytes", "Bytes that the log takes.", log_bytes);
         into.gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
         into.gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
+        into.gauge("muster_disk_ring_bytes", "Bytes that the ring takes.", status.ring_bytes);
         into.gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
         into.counters(
             "muster_disk_written_bytes_total",

@@ -13,6 +13,7 @@
 //! it refuses new values, shortens its log and still takes deletes. With 20 MiB free it applies nothing.
 //!
 //! - The node itself stops at `Low`. Only other programs, or what another leader sends, bring a disk to `Critical`.
+//! - Both keyspaces share this account. Each adds its own segment and its own merge.
 //! - Every level clears by itself.
 //! - No subscriber touches the disk, so none hangs with it.
 //! - Subscribers always see the latest state, but only a new level wakes them.
@@ -80,28 +81,46 @@ pub(super) struct Measured {
     pub(super) free: Option<u64>,
     /// Bytes that are kept free for the state engine and for deletes.
     pub(super) reserve: u64,
-    /// Bytes of the segment that the log has yet to create; 0: one is ready.
-    pub(super) segment: u64,
-    /// Bytes that the state engine writes before it removes the tables that it merges.
-    pub(super) merge: u64,
-    /// The last write that needed space found none.
-    pub(super) write_failed: bool,
+    /// The needs of each [`DiskUser`].
+    needs: [Needs; 2],
     /// When the write in flight began.
     pub(super) writing_since: Option<Instant>,
     /// How long a sync takes at present.
     pub(super) sync_time: Duration,
 }
 
+/// A keyspace, which has a log and an engine on the disk.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DiskUser {
+    Kv,
+    Ring,
+}
+
+/// The free space that one keyspace needs.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Needs {
+    /// Bytes of the segment that the log has yet to create; 0: one is ready.
+    pub(super) segment: u64,
+    /// Bytes that the engine writes before it removes the tables that it merges.
+    pub(super) merge: u64,
+    /// The last write that needed space found none.
+    pub(super) write_failed: bool,
+}
+
 impl Measured {
+    pub(super) fn needs(&mut self, user: DiskUser) -> &mut Needs {
+        &mut self.needs[user as usize]
+    }
+
     fn needed(&self) -> u64 {
-        self.reserve.saturating_add(self.segment).saturating_add(self.merge)
+        self.needs.iter().flat_map(|needs| [needs.segment, needs.merge]).fold(self.reserve, u64::saturating_add)
     }
 
     fn space(&self) -> DiskSpace {
         match self.free {
             Some(free) if free < self.reserve / 2 => DiskSpace::Critical,
             Some(free) if free < self.needed() => DiskSpace::Low,
-            _ if self.write_failed => DiskSpace::Low,
+            _ if self.needs.iter().any(|needs| needs.write_failed) => DiskSpace::Low,
             _ => DiskSpace::Ok,
         }
     }
@@ -117,6 +136,11 @@ pub(super) struct DiskMonitor {
 impl DiskMonitor {
     pub(super) fn new(reserve: u64) -> Self {
         Self { measured: Mutex::new(Measured { reserve, ..Measured::default() }), state: watch::Sender::default() }
+    }
+
+    /// Bytes that are kept free for the engines and for deletes.
+    pub(super) fn reserve(&self) -> u64 {
+        self.measured.lock().reserve
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<DiskState> {
@@ -170,8 +194,8 @@ mod tests {
     fn the_level_follows_from_what_is_free_and_what_is_needed() {
         let with = |free: u64, segment: u64, merge: u64| {
             let free = Some(free * MIB);
-            Measured { free, reserve: 64 * MIB, segment: segment * MIB, merge: merge * MIB, ..Measured::default() }
-                .space()
+            let half = Needs { segment: segment * MIB / 2, merge: merge * MIB / 2, write_failed: false };
+            Measured { free, reserve: 64 * MIB, needs: [half; 2], ..Measured::default() }.space()
         };
         let table = [
             (with(64, 0, 0), DiskSpace::Ok),
@@ -192,9 +216,10 @@ mod tests {
     #[test]
     fn a_failed_write_counts_whatever_the_system_says_is_free() {
         for free in [None, Some(1 << 40)] {
-            let measured = Measured { free, write_failed: true, ..Measured::default() };
+            let mut measured = Measured { free, ..Measured::default() };
+            assert_eq!(measured.space(), DiskSpace::Ok);
+            measured.needs(DiskUser::Ring).write_failed = true;
             assert_eq!(measured.space(), DiskSpace::Low);
-            assert_eq!(Measured { write_failed: false, ..measured }.space(), DiskSpace::Ok);
         }
     }
 

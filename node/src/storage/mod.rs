@@ -49,7 +49,7 @@ pub use position::Position;
 
 use self::canary::Canary;
 use self::log::{Log, LogOptions};
-use self::ring::{Failure, RingMember, RingStore};
+use self::ring::{Failure, RingMember, RingSpace, RingStore};
 use self::state::{State, StateError};
 use crate::model::ClusterVersion;
 
@@ -76,10 +76,17 @@ pub struct Storage {
     ring: Arc<AsyncMutex<()>>,
     maintenance: Option<(JoinHandle<()>, Arc<AtomicBool>)>,
     canary: Canary,
-    /// Bytes of the state, as last measured.
-    state_bytes: Arc<AtomicU64>,
+    ring_space: Arc<RingSpace>,
+    sizes: Arc<Sizes>,
     /// The data dir is locked while this file is open.
     _lock: File,
+}
+
+/// Bytes on the disk, as last measured.
+#[derive(Default)]
+struct Sizes {
+    state: AtomicU64,
+    ring: AtomicU64,
 }
 
 /// How to open a data dir.
@@ -132,6 +139,8 @@ pub struct StorageStatus {
     pub log_bytes: u64,
     /// Bytes that the state takes.
     pub state_bytes: u64,
+    /// Bytes that the log and the records of the ring take.
+    pub ring_bytes: u64,
     /// Bytes that the history takes.
     pub history_bytes: u64,
     /// Bytes that the log wrote since the start.
@@ -226,7 +235,8 @@ impl Storage {
         check_state_reaches_log(dir, &log, &state)?;
         let state = Arc::new(state);
         let log = Arc::new(log);
-        let state_bytes = Arc::new(AtomicU64::new(state.bytes()));
+        let sizes = Arc::new(Sizes { state: state.bytes().into(), ..Sizes::default() });
+        let ring_space = Arc::new(RingSpace::default());
         let canary = Canary::start(dir, FORMAT_FILE, log.monitor().clone());
         let canary = canary.map_err(|error| OpenError::io("watch", dir, error))?;
         // A simulated world has no threads. A restart frees memory and space there.
@@ -234,7 +244,7 @@ impl Storage {
         let maintenance = Ok::<_, std::io::Error>(None);
         // This comes last: after an error, nothing would stop the thread.
         #[cfg(not(simulated))]
-        let maintenance = maintain(state.clone(), log.monitor().clone(), state_bytes.clone()).map(Some);
+        let maintenance = maintain(state.clone(), ring_space.clone(), log.monitor().clone(), sizes.clone()).map(Some);
         Ok(Self {
             dir: dir.to_owned(),
             options: options.clone(),
@@ -243,7 +253,8 @@ impl Storage {
             maintenance: maintenance.map_err(|error| OpenError::io("start a thread for", dir, error))?,
             state,
             canary,
-            state_bytes,
+            ring_space,
+            sizes,
             cluster_id: watch::Sender::new(cluster_id),
             format,
             _lock: lock,
@@ -281,14 +292,17 @@ impl Storage {
     ) -> Result<RingStore, StateError> {
         let dir = self.dir.join(RING);
         let options = self.options.clone();
+        let disk = self.log.monitor().clone();
         let runtime = Handle::current();
         let in_use = self.ring.clone().lock_owned().await;
         let open = move || {
             let _context = runtime.enter();
-            RingStore::open(&dir, member, closed_since, &options, in_use, failure)
+            RingStore::open(&dir, member, closed_since, &options, disk, in_use, failure)
         };
         let opened = spawn_blocking(open).await.map_err(|error| StateError(error.to_string()))?;
-        opened.map_err(|error| StateError(error.to_string()))
+        let store = opened.map_err(|error| StateError(error.to_string()))?;
+        self.ring_space.follow(&store);
+        Ok(store)
     }
 
     /// Renames the folder with the records, and returns its new path. It must be closed.
@@ -384,10 +398,11 @@ impl Storage {
     pub fn status(&self) -> StorageStatus {
         let (sync_p50, sync_p99) = self.log.sync_times();
         #[cfg(simulated)]
-        self.state_bytes.store(self.state.bytes(), Ordering::Relaxed);
+        self.sizes.state.store(self.state.bytes(), Ordering::Relaxed);
         StorageStatus {
             log_bytes: self.log.bytes(),
-            state_bytes: self.state_bytes.load(Ordering::Relaxed),
+            state_bytes: self.sizes.state.load(Ordering::Relaxed),
+            ring_bytes: self.sizes.ring.load(Ordering::Relaxed),
             history_bytes: self.state.history_bytes(),
             log_written: self.log.written(),
             state_written: self.state.written(),
@@ -411,22 +426,24 @@ const MEASURES: Duration = Duration::from_millis(250);
 #[cfg(not(simulated))]
 const MEASURES_PER_TIDY: u32 = 8;
 
-/// Starts the thread that measures the state, and has its engine flush, merge and delete when nothing is applied. Ends
-/// when the flag is set.
+/// Starts the thread that measures both keyspaces, and has their engines flush and merge while nothing is written.
+/// It ends when the flag is set.
 #[cfg(not(simulated))]
 fn maintain(
     state: Arc<State>,
+    ring: Arc<RingSpace>,
     disk: Arc<disk::DiskMonitor>,
-    state_bytes: Arc<AtomicU64>,
+    sizes: Arc<Sizes>,
 ) -> std::io::Result<(JoinHandle<()>, Arc<AtomicBool>)> {
     let end = Arc::new(AtomicBool::new(false));
     let ended = end.clone();
     let thread = std::thread::Builder::new().name("state-maintain".to_owned()).spawn(move || {
         let mut round = 0;
         while !ended.load(Ordering::SeqCst) {
-            state_bytes.store(state.bytes(), Ordering::Relaxed);
+            sizes.state.store(state.bytes(), Ordering::Relaxed);
+            sizes.ring.store(ring.measure(), Ordering::Relaxed);
             let merge = state.merge_bytes();
-            disk.update(|measured| measured.merge = merge);
+            disk.update(|measured| measured.needs(disk::DiskUser::Kv).merge = merge);
             let now = disk.state();
             let tidies = round == 0;
             round = (round + 1) % MEASURES_PER_TIDY;
@@ -438,7 +455,7 @@ fn maintain(
             if tidies
                 && now.space != DiskSpace::Critical
                 && !state.ran_out_of_space()
-                && let Err(error) = state.rest(now)
+                && let Err(error) = state.rest(now).and_then(|()| ring.rest(disk.state()))
             {
                 ::log::warn!("{error}");
             }
@@ -453,6 +470,7 @@ impl Drop for Storage {
         if let Some((thread, end)) = self.maintenance.take() {
             end.store(true, Ordering::SeqCst);
             self.state.end_merges();
+            self.ring_space.end_merges();
             thread.thread().unpark();
             if thread.join().is_err() {
                 ::log::error!("the thread that maintains the state panicked");

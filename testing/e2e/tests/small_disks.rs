@@ -33,18 +33,18 @@ async fn put(cluster: &Cluster, key: &str, number: u64) -> (u16, String) {
         (state >> 33) as u8
     });
     let value: Vec<u8> = value.take(MB).collect();
-    let call = cluster.http.put(cluster.nodes[0].url(&format!("/kv/{key}")), value).query("timeout", "5s");
+    let call = cluster.http.put(cluster.nodes[0].url(&format!("/{key}")), value).query("timeout", "5s");
     let answer = call.within(Duration::from_secs(10)).send().await.unwrap();
     (answer.status, answer.text())
 }
 
 async fn delete(cluster: &Cluster, key: &str) -> u16 {
-    let call = cluster.http.delete(cluster.nodes[0].url(&format!("/kv/{key}"))).query("timeout", "5s");
+    let call = cluster.http.delete(cluster.nodes[0].url(&format!("/{key}"))).query("timeout", "5s");
     call.within(Duration::from_secs(10)).send().await.unwrap().status
 }
 
-fn table_bytes(cluster: &Cluster) -> u64 {
-    let path = cluster.nodes[0].dir().join("state/1/tables");
+fn table_bytes(cluster: &Cluster, folder: &str) -> u64 {
+    let path = cluster.nodes[0].dir().join(folder).join("1/tables");
     let tables = std::fs::read_dir(path).unwrap();
     tables.filter_map(|table| Some(table.ok()?.metadata().ok()?.len())).sum()
 }
@@ -57,7 +57,7 @@ async fn a_small_disk_takes_far_more_writes_than_it_holds() {
     let mut refused = 0;
     for number in 0..160 {
         eventually("the log is shortened and the write is taken", SOON, async || {
-            let (status, text) = put(&cluster, "one", number).await;
+            let (status, text) = put(&cluster, "kv/one", number).await;
             assert!(matches!(status, 200 | 201 | 507), "{status}: {text}");
             refused += u32::from(status == 507);
             (status != 507).then_some(())
@@ -65,18 +65,28 @@ async fn a_small_disk_takes_far_more_writes_than_it_holds() {
         .await;
     }
     figure("507 for 160 writes of 1 MB to one key, on a disk of 256 MB", &refused.to_string());
-    assert_eq!(delete(&cluster, "one").await, 200);
+    assert_eq!(delete(&cluster, "kv/one").await, 200);
     assert!(cluster.nodes[0].stop().await.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_full_disk_refuses_values_takes_deletes_and_recovers() {
+    fill_and_empty("kv", "d").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_full_ring_refuses_values_takes_deletes_and_recovers() {
+    fill_and_empty("d", "kv").await;
+}
+
+async fn fill_and_empty(space: &str, other_space: &str) {
     let (_disk, mut cluster) = alone(SMALLEST).await;
     cluster.usable().await;
     let mut taken = 0;
     let refusal = loop {
-        let (status, text) = put(&cluster, &format!("many/{taken}"), taken).await;
+        let (status, text) = put(&cluster, &format!("{space}/{taken}"), taken).await;
         if status == 507 {
             break text;
         }
@@ -89,12 +99,13 @@ async fn a_full_disk_refuses_values_takes_deletes_and_recovers() {
     assert!(refusal.contains("MiB are free") && refusal.contains("MiB are needed"), "{refusal}");
     assert!(cluster.nodes[0].stop().await.success());
     cluster.nodes[0].start().await;
-    eventually("it leads again", SOON, async || (delete(&cluster, "none").await == 200).then_some(())).await;
+    eventually("it leads again", SOON, async || (delete(&cluster, "kv/none").await == 200).then_some(())).await;
     for number in 0..taken {
-        assert_eq!(delete(&cluster, &format!("many/{number}")).await, 200, "delete {number} of {taken}");
+        assert_eq!(cluster.http.get(cluster.nodes[0].url(&format!("/{space}/{number}"))).ok().await.body.len(), MB);
+        assert_eq!(delete(&cluster, &format!("{space}/{number}")).await, 200, "delete {number} of {taken}");
     }
     eventually("values are taken again", 2 * SOON, async || {
-        matches!(put(&cluster, "after", 0).await.0, 200 | 201).then_some(())
+        matches!(put(&cluster, &format!("{other_space}/after"), 0).await.0, 200 | 201).then_some(())
     })
     .await;
 }
@@ -114,16 +125,21 @@ async fn a_first_start_without_space_can_be_stopped() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn deleted_values_free_their_space_while_nothing_is_written() {
+    write_and_delete("kv", "state").await;
+    write_and_delete("d", "ring/state").await;
+}
+
+async fn write_and_delete(space: &str, folder: &str) {
     let (_disk, mut cluster) = alone(1 << 30).await;
     cluster.usable().await;
     for number in 0..60 {
-        assert_eq!(put(&cluster, &format!("many/{number}"), number).await.0, 201);
+        assert!(matches!(put(&cluster, &format!("{space}/{number}"), number).await.0, 200 | 201));
     }
     for number in 0..60 {
-        assert_eq!(delete(&cluster, &format!("many/{number}")).await, 200);
+        assert_eq!(delete(&cluster, &format!("{space}/{number}")).await, 200);
     }
     let left = eventually("the tables are merged", 2 * SOON, async || {
-        let left = table_bytes(&cluster);
+        let left = table_bytes(&cluster, folder);
         (left < 5 * MB as u64).then_some(left)
     })
     .await;

@@ -270,6 +270,7 @@ impl From<RingError> for ApiError {
             RingError::Unknown(_) => Self::new(ErrorCode::Timeout, message),
             RingError::TooManySiblings { .. } => Self::new(ErrorCode::Conflict, message),
             RingError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
+            RingError::DiskFull(_) => Self::new(ErrorCode::DiskFull, message),
             RingError::Storage(_) => Self::internal(message),
         }
     }

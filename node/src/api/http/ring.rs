@@ -181,7 +181,7 @@ fn allowed(app: &AppState, request: &HttpRequest, raw_key: &str, access: Access)
             description = "Written. A majority of the owners has it on disk, unless `consistency` says otherwise.",
             headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
         BadRequest, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable,
-        Timeout,
+        Timeout, DiskFull,
     ),
 ))]
 pub(super) async fn put(

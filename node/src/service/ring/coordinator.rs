@@ -81,7 +81,10 @@ impl Coordinator {
         'again: loop {
             let layout = self.shared.layout();
             this_try.version = this_try.version.max(layout.version);
-            for owner in self.owners(&layout, &request) {
+            let owners = self.owners(&layout, &request);
+            // Further tries would not help once too many owners are full.
+            let mut may_be_full = owners.len().saturating_sub(request.consistency.needed(owners.len()));
+            for owner in owners {
                 now = Instant::now();
                 if now >= last_try {
                     break;
@@ -97,10 +100,14 @@ impl Coordinator {
                     }
                     Err(RingError::NotOwner | RingError::Moved(_)) => {}
                     Err(error @ RingError::TooFew(_)) => why = Some(error),
+                    Err(error @ RingError::DiskFull(_)) if may_be_full > 0 => {
+                        may_be_full -= 1;
+                        why = why.or(Some(error));
+                    }
                     // An owner that has tried knows more than one that could not begin.
                     Err(error @ (RingError::NotReady(_) | RingError::Storage(_))) => why = why.or(Some(error)),
                     // An earlier attempt may still add its value.
-                    Err(error @ RingError::TooManySiblings { .. }) if doubt.is_some() => {
+                    Err(error @ (RingError::TooManySiblings { .. } | RingError::DiskFull(_))) if doubt.is_some() => {
                         return Err(RingError::Unknown(error.to_string()));
                     }
                     Err(RingError::Unknown(reason)) => {
@@ -170,7 +177,10 @@ impl Coordinator {
         let began = Instant::now();
         let deadline = began + timeout.min(MAX_REQUEST);
         if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_full() {
-            return Err(RingError::NotReady(format!("the disk of {} is full", self.shared.view.name(self.shared.me))));
+            let view = &self.shared.view;
+            let why = format!("{}: {}", view.name(self.shared.me), view.why_disk_full());
+            let is_known = view.version() >= ClusterVersion::V3_6;
+            return Err(if is_known { RingError::DiskFull(why) } else { RingError::NotReady(why) });
         }
         if self.shared.layouts.borrow().number(self.shared.me).is_none() {
             return Err(RingError::NotOwner);

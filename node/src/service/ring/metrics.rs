@@ -7,12 +7,13 @@ use muster_common::metrics::Page;
 use super::wire::{Found, RingError};
 
 /// The outcomes of requests: `ok`, or the code of the error that the client receives.
-const OUTCOMES: [&str; 6] = ["ok", "too_few_copies", "timeout", "conflict", "not_ready", "internal"];
+const OUTCOMES: [&str; 7] = ["ok", "too_few_copies", "timeout", "conflict", "not_ready", "internal", "disk_full"];
 
 /// Counts requests and repairs.
 #[derive(Debug, Default)]
 pub(super) struct RingMetrics {
     outcomes: [AtomicU64; OUTCOMES.len()],
+    with_siblings: AtomicU64,
     forwarded: AtomicU64,
     exchanged: AtomicU64,
 }
@@ -27,8 +28,12 @@ impl RingMetrics {
             Err(RingError::TooManySiblings { .. }) => 3,
             Err(RingError::NotReady(_)) => 4,
             Err(RingError::Storage(_)) => 5,
+            Err(RingError::DiskFull(_)) => 6,
         };
         self.outcomes[outcome].fetch_add(1, Ordering::Relaxed);
+        if result.as_ref().is_ok_and(|found| found.record.versions().len() > 1) {
+            self.with_siblings.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Counts an attempt to have another node carry out a client's request.
@@ -54,6 +59,11 @@ impl RingMetrics {
             "Reads and writes of the ring that clients sent to this node, by outcome.",
             "outcome",
             OUTCOMES.into_iter().zip(counts),
+        );
+        into.counter(
+            "muster_ring_requests_with_siblings_total",
+            "Reads and writes of the ring whose key had concurrent values.",
+            self.with_siblings.load(Ordering::Relaxed),
         );
         into.counter(
             "muster_ring_forwarded_requests_total",

@@ -217,9 +217,6 @@ impl Replica {
         offered: Option<Attempt>,
     ) -> Result<RingAnswer, StateError> {
         self.layouts.catch_up(epoch).await?;
-        if self.is_full() && !record.is_deleted() {
-            return Err(StateError("its disk is full".to_owned()));
-        }
         let store = self.store().await?;
         let key = self.layouts.ring_key(key);
         store.load(&key).await?;

@@ -215,7 +215,9 @@ impl Running {
             }
             Some(Err(_)) | None => {
                 // Another owner may have this write, and this node does not know it.
-                self.shared.replica.actors.replace(self.key.hash());
+                if self.attempt.is_some() {
+                    self.shared.replica.actors.replace(self.key.hash());
+                }
                 self.operation.handle(self.me, round, if is_in_epoch { Reply::Failed } else { Reply::Later });
             }
         }

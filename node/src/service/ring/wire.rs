@@ -181,6 +181,9 @@ pub(crate) enum RingError {
     /// The disk failed.
     #[error("{0}")]
     Storage(String),
+    /// An owner takes no new values. Since release 3.6.
+    #[error("{0}; reads and deletes still work")]
+    DiskFull(String),
 }
 
 impl Request for RingCall {

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::disk::{DiskMonitor, DiskSpace, DiskState};
+use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use super::{OpenError, Position, exists};
 
 mod control;
@@ -151,32 +151,36 @@ struct State {
 impl Log {
     /// Opens the log in `dir`, or creates one.
     pub fn open(dir: &Path, options: &LogOptions) -> Result<Self, OpenError> {
+        Self::open_on(dir, options.segment_bytes, Arc::new(DiskMonitor::new(options.reserve_bytes)), DiskUser::Kv)
+    }
+
+    /// Like [`Self::open`], on a disk that has a monitor already.
+    pub(super) fn open_on(
+        dir: &Path,
+        segment_bytes: u64,
+        disk: Arc<DiskMonitor>,
+        user: DiskUser,
+    ) -> Result<Self, OpenError> {
         create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
         let path = dir.join("control");
         let (mut control, contents) = if exists(&path)? {
             Control::open(&path)?
         } else {
             let marks = Marks { first_generation: 1, ..Marks::default() };
-            let found = recovery::recover(dir, &marks, options.segment_bytes)?;
+            let found = recovery::recover(dir, &marks, segment_bytes)?;
             if found.index.current().is_some() {
                 return Err(OpenError::damaged(&path, 0, "the file is missing, but there are segments of a log"));
             }
             (Control::create(&path, marks)?, control::Contents { vote: None, marks })
         };
         let marks = contents.marks;
-        let recovered = recovery::recover(dir, &marks, options.segment_bytes)?;
+        let recovered = recovery::recover(dir, &marks, segment_bytes)?;
         // Damaged files were refused above and left unchanged. Files change only from here on.
         control.settle()?;
         for path in &recovered.misfits {
             std::fs::remove_file(path).map_err(|error| OpenError::io("remove", path, error))?;
         }
-        let spares = Spares::new(
-            dir.to_owned(),
-            options.segment_bytes,
-            options.reserve_bytes,
-            recovered.spares,
-            recovered.highest_file,
-        );
+        let spares = Spares::new(dir.to_owned(), segment_bytes, disk, user, recovered.spares, recovered.highest_file);
         #[cfg(test)]
         {
             control.file.faults = spares.faults.clone();

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::driver::{self, free_bytes};
 use super::file::{LogFile, sync_dir};
-use crate::storage::disk::{DiskMonitor, DiskSpace};
+use crate::storage::disk::{DiskMonitor, DiskSpace, DiskUser};
 
 /// Recycled segments that are kept: as many as a usual purge frees, and one more, so that a steady load needs no new
 /// ones. The rest is deleted, so that a log that was long gives its space back.
@@ -27,8 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Spares {
     dir: PathBuf,
     pub(super) size: u64,
-    reserve: u64,
     pub(super) disk: Arc<DiskMonitor>,
+    user: DiskUser,
     /// Bytes that the log wrote since the start.
     pub(super) written: AtomicU64,
     pool: Mutex<Pool>,
@@ -52,14 +52,21 @@ struct Pool {
 }
 
 impl Spares {
-    pub(super) fn new(dir: PathBuf, size: u64, reserve: u64, mut ready: Vec<Arc<LogFile>>, highest_file: u64) -> Self {
+    pub(super) fn new(
+        dir: PathBuf,
+        size: u64,
+        disk: Arc<DiskMonitor>,
+        user: DiskUser,
+        mut ready: Vec<Arc<LogFile>>,
+        highest_file: u64,
+    ) -> Self {
         let surplus = ready.split_off(ready.len().min(KEPT));
         let pool = Pool { ready, surplus, highest_file, ..Pool::default() };
         let this = Self {
             dir,
             size,
-            reserve,
-            disk: Arc::new(DiskMonitor::new(reserve)),
+            disk,
+            user,
             written: AtomicU64::new(0),
             pool: Mutex::new(pool),
             changed: Condvar::new(),
@@ -98,7 +105,7 @@ impl Spares {
                 Ok(file) => return Some(Arc::new(file)),
                 Err(error) => {
                     log::error!("{}: cannot create a segment of {size} bytes: {error}", self.dir.display());
-                    self.disk.update(|measured| measured.write_failed = true);
+                    self.note_failed_write();
                 }
             }
             let mut pool = self.pool.lock();
@@ -183,7 +190,7 @@ impl Spares {
         let is_needed = self.pool.lock().ready.is_empty();
         // The reserve belongs to the state engine. Once that finds no space for what it holds in memory, it has to be
         // opened again.
-        let has_space = free_bytes(&self.dir).is_none_or(|free| free >= self.reserve.saturating_add(self.size));
+        let has_space = free_bytes(&self.dir).is_none_or(|free| free >= self.disk.reserve().saturating_add(self.size));
         let created = match is_needed {
             true if has_space => self.create(self.size).map(Some),
             true => Err(ErrorKind::StorageFull.into()),
@@ -215,9 +222,14 @@ impl Spares {
         drop(pool);
         self.disk.update(|measured| {
             measured.free = free;
-            measured.segment = segment;
-            measured.write_failed = write_failed;
+            measured.needs(self.user).segment = segment;
+            measured.needs(self.user).write_failed = write_failed;
         });
+    }
+
+    /// The disk counts as full until the next measurement.
+    pub(super) fn note_failed_write(&self) {
+        self.disk.update(|measured| measured.needs(self.user).write_failed = true);
     }
 
     /// A full disk needs the space of all spare segments but one.
@@ -259,7 +271,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ready = Arc::new(LogFile::create(&dir.path().join("0000000001.seg")).unwrap());
         // No disk has space for another one of that size.
-        let spares = Spares::new(dir.path().to_owned(), 1 << 60, 0, vec![ready], 1);
+        let spares = Spares::new(dir.path().to_owned(), 1 << 60, Arc::default(), DiskUser::Kv, vec![ready], 1);
         spares.refill();
         assert_eq!(spares.disk.state().space, DiskSpace::Ok, "one is ready");
         spares.take().unwrap();
@@ -270,7 +282,7 @@ mod tests {
     #[test]
     fn surplus_segments_are_deleted_in_the_background() {
         let dir = tempfile::tempdir().unwrap();
-        let spares = Spares::new(dir.path().to_owned(), 1 << 20, 0, Vec::new(), 0);
+        let spares = Spares::new(dir.path().to_owned(), 1 << 20, Arc::default(), DiskUser::Kv, Vec::new(), 0);
         let paths: Vec<_> = (1..=9).map(|number| dir.path().join(format!("{number:010}.seg"))).collect();
         for path in &paths {
             spares.give_back(Arc::new(LogFile::create(path).unwrap()), 1 << 20);

@@ -106,7 +106,7 @@ impl From<io::Error> for Stop {
 
 /// Pauses after an overwrite that found no space. An error if the log is closing.
 fn wait_for_space(shared: &LogShared) -> io::Result<()> {
-    shared.spares.disk.update(|measured| measured.write_failed = true);
+    shared.spares.note_failed_write();
     if shared.spares.is_closing() {
         return Err(io::Error::other(LogError::Closed));
     }

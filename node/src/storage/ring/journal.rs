@@ -165,11 +165,10 @@ impl StoreShared {
         }
         let shared = self.clone();
         spawn_blocking(move || {
-            match shared.generation.engine().and_then(|engine| engine.flush()) {
-                Ok(Some(position)) => shared.log.purge(position, Box::new(|_| ())),
-                Ok(None) => {}
-                Err(error) => log::warn!("the log of the ring cannot be shortened: {error}"),
+            if let Err(error) = shared.purge_log() {
+                log::warn!("the log of the ring cannot be shortened: {error}");
             }
+            shared.reserve_merge();
             shared.is_shortening.store(false, Ordering::Relaxed);
         });
     }

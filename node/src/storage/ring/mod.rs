@@ -14,6 +14,7 @@ mod member;
 mod ranges;
 mod rows;
 mod scanner;
+mod space;
 mod sweeps;
 #[cfg(test)]
 mod tests;
@@ -44,8 +45,10 @@ pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
 use self::rows::{KEY, list_rows, listed};
 use self::scanner::Scanner;
-use super::log::{Log, LogOptions};
-use super::state::{Cache, Engine, Generation, StateError};
+pub(super) use self::space::RingSpace;
+use super::disk::{DiskMonitor, DiskUser};
+use super::log::Log;
+use super::state::{Cache, Engine, Generation, StateError, Untidy};
 use super::{OpenError, StorageOptions};
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
@@ -111,6 +114,7 @@ struct Waiting {
     /// How often the digests were discarded.
     discards: u64,
     recent: Recent,
+    untidy: Untidy,
 }
 
 impl Waiting {
@@ -152,18 +156,21 @@ impl RingStore {
     ///
     /// # Errors
     /// When the files cannot be used.
-    pub fn open(
+    pub(super) fn open(
         dir: &Path,
         member: RingMember,
         closed_since: Instant,
         options: &StorageOptions,
+        disk: Arc<DiskMonitor>,
         in_use: OwnedMutexGuard<()>,
         failure: Arc<SetOnce<Failure>>,
     ) -> Result<Self, OpenError> {
         super::log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
-        member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
-        let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
-        let log = Log::open(&dir.join("log"), &log_options)?;
+        // A full disk must not keep the records from being read.
+        if RingMember::read(dir) != Ok(Some(member)) {
+            member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
+        }
+        let log = Log::open_on(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
@@ -178,6 +185,7 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
                 discards: 0,
+                untidy: Untidy::default(),
                 recent: Recent::new(Duration::ZERO),
             }),
             horizon: AtomicU64::new(0),
@@ -296,6 +304,7 @@ impl RingStore {
 
     /// Merges a record into the latest one, and adds the result to the batch.
     fn add(&self, waiting: &mut Waiting, key: RingKey, own: Record, record: &Record) -> Result<Merging, StateError> {
+        self.shared.check_space(&own, record)?;
         let merging = self.change(waiting, key, own, |own| own.merge(record))?;
         waiting.recent.note(record, self.shared.recalls_since.elapsed());
         Ok(merging)
@@ -316,6 +325,7 @@ impl RingStore {
             return Err(StateError(format!("{} MiB of the ring wait for the disk", MAX_WAITING >> 20)));
         }
         let before = key.digest(&own);
+        let size = own.size();
         let expiry = own.next_expiry();
         let lists = list_rows(&key, &own);
         change(&mut own);
@@ -327,6 +337,8 @@ impl RingStore {
             let index = waiting.next;
             waiting.batch.push(Merged::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
+            waiting.untidy.written += own.size();
+            waiting.untidy.replaced += size as u64;
             waiting.replace(&key, before, after);
             waiting.records.insert(key, (index, own));
         }

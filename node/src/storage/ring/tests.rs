@@ -12,7 +12,7 @@ fn open(dir: &Path) -> RingStore {
     let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
     let member = RingMember { ring: Uuid::nil(), number: NodeNumber(1), succeeds: None, promised: 0 };
     let in_use = Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
-    RingStore::open(dir, member, Instant::now(), &options, in_use, Arc::default()).unwrap()
+    RingStore::open(dir, member, Instant::now(), &options, Arc::default(), in_use, Arc::default()).unwrap()
 }
 
 fn write(id: u64, now: u64, value: Option<&str>) -> Write {

@@ -19,12 +19,25 @@ use lsm_tree::compaction::PullDown;
 use super::StateError;
 use super::engine::MERGE;
 use super::generation::Generation;
+use crate::storage::DiskState;
+
+/// 256 KiB: less is not flushed at rest, since many small tables would have to be merged later.
+const WORTH_A_TABLE: usize = 256 << 10;
 
 /// 16 MiB: less garbage is not worth a merge.
 const WORTH_A_MERGE: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 
 /// Merges into the last level remove tombstones.
 const LAST_LEVEL: u8 = 6;
+
+/// The work that has piled up for [`Generation::tidy`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::storage) struct Untidy {
+    /// Bytes that were written.
+    pub(in crate::storage) written: usize,
+    /// Bytes of rows that were replaced or deleted.
+    pub(in crate::storage) replaced: u64,
+}
 
 /// The tables of a level.
 #[derive(Debug, Clone, Copy)]
@@ -54,6 +67,18 @@ fn merges(levels: &[Level]) -> Vec<(u8, u8)> {
 }
 
 impl Generation {
+    /// Flushes the engine's memory if that is worth a table, and merges tables that hold enough garbage. Returns the part
+    /// of the work that is done. Blocks.
+    pub(in crate::storage) fn tidy(&self, untidy: Untidy, disk: DiskState) -> Result<Untidy, StateError> {
+        let has_garbage = self.has_garbage(untidy.replaced, disk.is_full())?;
+        if untidy.written < WORTH_A_TABLE && !has_garbage {
+            return Ok(Untidy::default());
+        }
+        self.engine()?.flush()?;
+        let collected = has_garbage && self.collect_garbage(disk.free_bytes)?;
+        Ok(if collected { untidy } else { Untidy { replaced: 0, ..untidy } })
+    }
+
     fn levels(&self) -> Result<Vec<Level>, StateError> {
         let version = self.engine()?.tree().current_version();
         let mut levels = Vec::new();

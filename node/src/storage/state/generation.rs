@@ -121,7 +121,7 @@ impl Generation {
     }
 
     /// Syncs the names of all files. Some file systems free the space of deleted files only with this.
-    pub(super) fn sync_names(&self) -> Result<(), StateError> {
+    pub(in crate::storage) fn sync_names(&self) -> Result<(), StateError> {
         let synced = sync_dir(&self.dir.join("tables")).and_then(|()| sync_dir(&self.dir));
         synced.map_err(|error| self.engine().map_or_else(|closed| closed, |engine| engine.error(error)))
     }

@@ -54,6 +54,7 @@ use apply::{Applier, ApplierState};
 pub(super) use cache::Cache;
 pub(super) use engine::{Engine, RowIter, Snapshot};
 pub(super) use event_log::{Contents, EventLog, Start};
+pub(super) use garbage::Untidy;
 pub(super) use generation::{Generation, check_old_tables};
 pub use history::{Bookmark, Hold, Piece};
 use read::ClusterRows;
@@ -69,9 +70,6 @@ use sessions::Sessions;
 pub const REPLACE: &str = "check the disk, put this data dir aside and start with an empty one, and with --join \
      unless a registry is named: the others send the data anew. Where there are no others, keep it: it may be the only \
      copy";
-
-/// 256 KiB: less is not flushed at rest, since many small tables would have to be merged later.
-const WORTH_A_TABLE: usize = 256 << 10;
 
 /// The state. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -441,26 +439,19 @@ impl State {
         if disk.space != DiskSpace::Ok {
             generation.sync_names()?;
         }
-        let (unrested, replaced) = {
+        let untidy = {
             let applier = self.applier()?;
             let applied = applier.applied.position;
             if std::mem::replace(&mut *self.rested.lock(), applied) != applied {
                 return Ok(());
             }
-            (applier.unrested, applier.replaced)
+            Untidy { written: applier.unrested, replaced: applier.replaced }
         };
         // The applier is free meanwhile: the tree may be syncing tables.
-        let has_garbage = generation.has_garbage(replaced, disk.space != DiskSpace::Ok)?;
-        if unrested < WORTH_A_TABLE && !has_garbage {
-            return Ok(());
-        }
-        generation.engine()?.flush()?;
-        let collected = has_garbage && generation.collect_garbage(disk.free_bytes)?;
+        let done = generation.tidy(untidy, disk)?;
         let mut applier = self.applier()?;
-        applier.unrested = applier.unrested.saturating_sub(unrested);
-        if collected {
-            applier.replaced = applier.replaced.saturating_sub(replaced);
-        }
+        applier.unrested = applier.unrested.saturating_sub(done.written);
+        applier.replaced = applier.replaced.saturating_sub(done.replaced);
         Ok(())
     }
 

@@ -194,7 +194,7 @@ impl Engine {
     }
 
     /// Ends merges, and begins no others. Flushes go on.
-    pub(super) fn end_merges(&self) {
+    pub(in crate::storage) fn end_merges(&self) {
         self.shared.pace.ended.store(true, Relaxed);
     }
 
@@ -267,7 +267,7 @@ impl Engine {
 
     /// Bytes that the next merge writes at most, before it deletes the old tables. 0 while one is under way, and when the
     /// engine can merge no more.
-    pub(super) fn merge_bytes(&self) -> u64 {
+    pub(in crate::storage) fn merge_bytes(&self) -> u64 {
         if self.shared.merging.is_locked() || self.ran_out() { 0 } else { self.bytes().min(MERGE) }
     }
 

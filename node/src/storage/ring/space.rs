@@ -1,0 +1,96 @@
+//! The disk space of the ring: how much it takes and needs, which writes a full disk refuses, and how space is freed.
+#![cfg_attr(simulated, allow(dead_code, reason = "no thread maintains the storage"))]
+
+use std::sync::{Arc, Weak};
+
+use muster_ring_core::Record;
+use parking_lot::Mutex;
+
+use super::{RingStore, StoreShared};
+use crate::storage::disk::DiskUser;
+use crate::storage::state::{Engine, StateError};
+use crate::storage::{DiskSpace, DiskState};
+
+/// 1 MiB: on a full disk, a longer log is shortened.
+const LONG_IF_FULL: u64 = 1 << 20;
+
+/// The open store, if there is one, for the thread that maintains the storage.
+#[derive(Default)]
+pub(in crate::storage) struct RingSpace {
+    store: Mutex<Weak<StoreShared>>,
+    /// The end of the log at the last call of [`Self::rest`].
+    rested: Mutex<u64>,
+}
+
+impl RingSpace {
+    pub(in crate::storage) fn follow(&self, store: &RingStore) {
+        *self.store.lock() = Arc::downgrade(&store.shared);
+    }
+
+    /// Publishes the space that the next merge needs, and returns the bytes of the log and the tables.
+    pub(in crate::storage) fn measure(&self) -> u64 {
+        let Some(store) = self.store() else { return 0 };
+        store.reserve_merge();
+        store.log.bytes() + store.generation.engine().map_or(0, Engine::bytes)
+    }
+
+    /// Frees memory and disk space if nothing was written since the last call, or if the disk is full. Blocks.
+    pub(in crate::storage) fn rest(&self, disk: DiskState) -> Result<(), StateError> {
+        let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
+        let end = store.waiting.lock().next;
+        let is_idle = std::mem::replace(&mut *self.rested.lock(), end) == end;
+        if disk.is_full() {
+            store.generation.sync_names()?;
+            if store.log.live_bytes() > LONG_IF_FULL {
+                store.purge_log()?;
+            }
+        } else if !is_idle {
+            return Ok(());
+        }
+        let untidy = store.waiting.lock().untidy;
+        let done = store.generation.tidy(untidy, disk)?;
+        let untidy = &mut store.waiting.lock().untidy;
+        untidy.written -= done.written;
+        untidy.replaced -= done.replaced;
+        Ok(())
+    }
+
+    /// Ends merges, so that the store can soon be closed.
+    pub(in crate::storage) fn end_merges(&self) {
+        if let Some(store) = self.store()
+            && let Ok(engine) = store.generation.engine()
+        {
+            engine.end_merges();
+        }
+    }
+
+    fn store(&self) -> Option<Arc<StoreShared>> {
+        self.store.lock().upgrade()
+    }
+}
+
+impl StoreShared {
+    /// Refuses new values on a full disk, and all news once the engine's reserve is in danger.
+    pub(super) fn check_space(&self, own: &Record, record: &Record) -> Result<(), StateError> {
+        let mut new = record.versions().iter().filter(|version| !own.vector().covers(version.dot));
+        let is_refused = match self.log.monitor().state().space {
+            DiskSpace::Ok => false,
+            DiskSpace::Low => new.any(|version| version.value.is_some()),
+            DiskSpace::Critical => new.next().is_some(),
+        };
+        if is_refused { Err(StateError("its disk is full".to_owned())) } else { Ok(()) }
+    }
+
+    pub(super) fn reserve_merge(&self) {
+        let merge = self.generation.engine().map_or(0, Engine::merge_bytes);
+        self.log.monitor().update(|measured| measured.needs(DiskUser::Ring).merge = merge);
+    }
+
+    /// Brings the engine to the disk, and purges the log up to there. Blocks.
+    pub(super) fn purge_log(&self) -> Result<(), StateError> {
+        if let Some(position) = self.generation.engine()?.flush()? {
+            self.log.purge(position, Box::new(|_| ()));
+        }
+        Ok(())
+    }
+}
