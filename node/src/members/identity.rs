@@ -46,6 +46,9 @@ struct Content {
     /// It has never been ready.
     #[serde(default)]
     is_new: bool,
+    /// Other nodes may rely on its records of the ring.
+    #[serde(default)]
+    has_ring: bool,
     /// The addresses of members that were alive lately.
     #[serde(default)]
     peers: Vec<String>,
@@ -239,6 +242,7 @@ impl Identity {
             content.founding = None;
             content.supports = None;
             content.left = false;
+            content.has_ring = false;
             content.peers.clear();
         })
     }
@@ -256,6 +260,16 @@ impl Identity {
     /// Notes that this node has been ready.
     pub fn set_was_ready(&mut self) -> Result<(), IdentityError> {
         self.change(|content| content.is_new = false)
+    }
+
+    /// Whether other nodes may rely on this node's records of the ring.
+    pub fn has_ring(&self) -> bool {
+        self.content.has_ring
+    }
+
+    /// Notes whether the data dir must have the files of the ring.
+    pub fn set_has_ring(&mut self, has_ring: bool) -> Result<(), IdentityError> {
+        self.change(|content| content.has_ring = has_ring)
     }
 
     /// Whether this node was removed from its cluster.

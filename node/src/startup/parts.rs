@@ -64,6 +64,9 @@ impl Data {
         let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
         storage.purge_if_full();
         let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
+        if identity.has_ring() && !identity.has_left() {
+            storage.require_ring()?;
+        }
         if storage.cluster_id().is_none()
             && !identity.joins()
             && let Some(expected) = flags.bootstrap_expect.filter(|expected| expected.get() > 1)

@@ -279,6 +279,20 @@ impl Storage {
         RingMember::read(&self.dir.join(RING))
     }
 
+    /// Checks that the files are there without which the ring would seem empty. Opening it finds all other losses.
+    ///
+    /// # Errors
+    /// When a file is missing.
+    pub(crate) fn require_ring(&self) -> Result<(), OpenError> {
+        for name in ["member.json", "log/control"] {
+            let path = self.dir.join(RING).join(name);
+            if !exists(&path)? {
+                return Err(OpenError::damaged(&path, 0, "it is missing, although this node had data of the ring"));
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the records of the ring keyspace for a member, or creates them. Waits until those that were opened before are
     /// closed, also if their caller was cancelled.
     ///

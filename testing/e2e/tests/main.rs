@@ -23,6 +23,7 @@ mod half_open;
 mod hostile;
 mod keys;
 mod limits;
+mod lost_files;
 mod membership;
 mod memory;
 mod old_disks;

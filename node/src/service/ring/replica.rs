@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::actors::Actors;
 use super::layouts::Layouts;
 use super::wire::RingAnswer;
+use crate::members::context::Context;
 use crate::storage::Storage;
 use crate::storage::ring::{Failure, Offer, RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
@@ -31,6 +32,7 @@ pub(super) struct Replica {
     /// Runs the task that opens the store.
     runtime: Handle,
     storage: Arc<Storage>,
+    context: Context,
     /// Opened when it is first used.
     store: RwLock<Option<Arc<RingStore>>>,
     /// Locked while the store is opened. It has the time since which no earlier store can have voted for a write.
@@ -40,13 +42,14 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn new(me: Uuid, layouts: Arc<Layouts>, storage: Arc<Storage>) -> Self {
+    pub(super) fn new(me: Uuid, layouts: Arc<Layouts>, storage: Arc<Storage>, context: Context) -> Self {
         Self {
             me,
             layouts,
             actors: Actors::new(),
             runtime: Handle::current(),
             storage,
+            context,
             store: RwLock::default(),
             opening: Arc::new(Mutex::new(Instant::now())),
             failure: Arc::default(),
@@ -103,10 +106,7 @@ impl Replica {
                 }
             }
         }
-        let store = match self.member(&layout, me) {
-            Ok(member) => self.storage.open_ring(member, *closed_since, self.failure.clone()).await,
-            Err(error) => Err(error),
-        };
+        let store = self.open_files(&layout, me, *closed_since).await;
         if let Err(error) = &store
             && !self.storage.log().measure_disk().is_full()
         {
@@ -118,9 +118,28 @@ impl Replica {
         Ok(store)
     }
 
+    async fn open_files(
+        &self,
+        layout: &Layout,
+        me: NodeNumber,
+        closed_since: Instant,
+    ) -> Result<RingStore, StateError> {
+        let member = self.member(layout, me).await?;
+        let store = self.storage.open_ring(member, closed_since, self.failure.clone()).await?;
+        if let Err(error) = self.set_has_ring(true).await {
+            log::warn!("{error}; this node would not notice the loss of its folder `ring`");
+        }
+        Ok(store)
+    }
+
+    async fn set_has_ring(&self, has_ring: bool) -> Result<(), StateError> {
+        let noted = self.context.with_identity(move |identity| identity.set_has_ring(has_ring)).await;
+        noted.map_err(|error| StateError(error.to_string()))
+    }
+
     /// The notes that this node keeps beside its records. Records of a forgotten member are set aside, because others may
     /// have deleted them and removed the tombstones.
-    fn member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
+    async fn member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
         let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
         let Some(before) = self.storage.ring_member()? else { return Ok(new) };
         let member = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
@@ -128,6 +147,7 @@ impl Replica {
             true if before.number == me => Ok(before),
             true => Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new }),
             false => {
+                self.set_has_ring(false).await?;
                 let aside = self.storage.set_ring_aside()?;
                 log::warn!(
                     "the cluster has forgotten this node's data of the ring, so the node moved it to {}",

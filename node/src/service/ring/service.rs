@@ -82,7 +82,7 @@ impl Ring {
             members,
             calls: RpcClient::new(replication.peers.clone(), RING_STREAM, flags.heartbeat.0),
             layouts: layouts.clone(),
-            replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone())),
+            replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone(), context.clone())),
             throttle: Throttle::new(flags.ring_rate.0),
         });
         let metrics = Arc::new(RingMetrics::default());

@@ -1,0 +1,48 @@
+//! A node that has lost a part of its data dir has all its data or fails. It never answers as if it were empty.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::path::{Path, PathBuf};
+
+use muster_e2e::cluster::SOON;
+use muster_e2e::{Cluster, eventually, folder};
+
+/// All files and folders below `dir`.
+fn parts(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| [parts(&path), vec![path]].concat()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn no_lost_file_makes_a_key_absent() {
+    let mut cluster = Cluster::start(1).await;
+    let keys = ["/kv/key", "/d/key"];
+    for key in keys {
+        cluster.http.put(cluster.nodes[0].url(key), "value").ok().await;
+    }
+    let whole = cluster.folder("whole");
+    let Cluster { nodes, http, .. } = &mut cluster;
+    let node = &mut nodes[0];
+    node.stop().await;
+    folder::copy(node.dir(), &whole).unwrap();
+    for lost in parts(node.dir()) {
+        std::fs::remove_file(&lost).or_else(|_| std::fs::remove_dir_all(&lost)).unwrap();
+        node.spawn();
+        for key in keys {
+            eventually(&format!("{key} or a failure without {lost:?}"), SOON, async || {
+                if !node.is_running() {
+                    return Some(());
+                }
+                let read = http.get(node.url(key)).send().await.ok()?;
+                assert_ne!(read.status, 404, "{key} without {lost:?}");
+                read.is_ok().then_some(())
+            })
+            .await;
+        }
+        if node.is_running() {
+            node.kill();
+        }
+        node.wipe();
+        folder::copy(&whole, node.dir()).unwrap();
+    }
+}
