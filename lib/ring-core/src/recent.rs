@@ -59,12 +59,18 @@ pub struct Recent {
     older: HashMap<u64, Noted>,
     newer_since: Duration,
     newer: HashMap<u64, Noted>,
+    max_writes: usize,
 }
 
 impl Recent {
     /// Begins at `now`, on a clock that never goes back.
     pub fn new(now: Duration) -> Self {
-        Self { since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
+        Self::with_limit(now, MAX_WRITES)
+    }
+
+    /// Like [`Self::new`], with another limit than [`MAX_WRITES`].
+    pub fn with_limit(now: Duration, max_writes: usize) -> Self {
+        Self { max_writes, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
     }
 
     /// Notes the writes of a copy that was stored.
@@ -95,7 +101,7 @@ impl Recent {
 
     /// Forgets old writes. Call this now and then, so that an idle owner frees their memory.
     pub fn expire(&mut self, now: Duration) {
-        if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= MAX_WRITES {
+        if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= self.max_writes {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
             self.since = self.newer_since;

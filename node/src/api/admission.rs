@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_listener::{Budget, NoRoom, Peer, Remote, Share};
 
+use crate::memory;
+
 /// 4,096 requests: several hundred milliseconds of work at full speed. More requests would only wait longer.
 const MAX_IN_FLIGHT: usize = 4_096;
 /// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
@@ -52,7 +54,7 @@ pub(crate) struct WaitPermit<'a> {
 
 impl Admission {
     pub(crate) fn new(max_value_size: usize) -> Self {
-        let bodies = Budget::new(BODY_BUDGET.max(max_value_size.saturating_mul(5)));
+        let bodies = Budget::new(memory::fit(BODY_BUDGET).max(max_value_size.saturating_mul(5)));
         Self {
             in_flight: AtomicUsize::new(0),
             waiting: Budget::new(MAX_WAITING),

@@ -12,6 +12,7 @@ use super::etcd::Etcd;
 use super::gate::Gate;
 use super::http::Metrics;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
+use crate::memory;
 use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -76,8 +77,8 @@ impl AppState {
             gate: Gate::new(keyspace),
             etcd: Etcd::new(flags.tls.tls_cert.is_some()),
             admission: Admission::new(max_value_size),
-            outgoing: Outgoing::new(RESPONSE_BUDGET),
-            events: Outgoing::new(RESPONSE_BUDGET),
+            outgoing: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
+            events: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
             metrics: Metrics::new(),
             activity: Recorder::default(),
             stopping: AtomicBool::new(false),

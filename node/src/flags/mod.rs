@@ -18,6 +18,7 @@ use muster_listener::TlsFlags;
 use uuid::Uuid;
 pub use value::{Listen, MAX_NAME, MAX_VALUE};
 
+use crate::memory;
 use crate::model::settings;
 
 /// The largest value of Muster's API without `--max-value-size`.
@@ -150,9 +151,10 @@ pub struct Flags {
           value_parser = clap::value_parser!(u16).range(1..=16_384))]
     pub max_txn_ops: u16,
 
-    /// The cache for data that is read, at least 1MiB. 64MiB by default: enough for the frequently used data of a small
-    /// cluster.
-    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value = "64MiB", value_parser = value::mebibyte)]
+    /// The cache of each keyspace for data that is read, at least 1MiB. 64MiB by default: enough for the frequently used
+    /// data of a small cluster. In a container with less than 1GiB of memory, the default is a sixteenth of that.
+    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::fit(64 << 20) as u64),
+          value_parser = value::mebibyte)]
     pub cache_size: Size,
 
     /// How much data of the ring this node moves or repairs in a second, at least 1MiB. 16MiB by default: that leaves most

@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
 use super::wire::{Commit, FollowerState};
+use crate::memory;
 use crate::storage::Position;
 use crate::storage::log::recent::Recent;
 use crate::storage::log::{Callback, Log, LogError, Record};
@@ -35,7 +36,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 /// Bytes that may wait to be written. Beyond that, openraft's core waits, and so do the senders. Only a stalled disk
 /// gets here, because the engine has far fewer bytes in flight.
-const WAITING_BYTES: u64 = 64 << 20;
+const WAITING_BYTES: usize = 64 << 20;
 
 /// The log as openraft sees it. Clones share it.
 #[derive(Debug, Clone)]
@@ -290,7 +291,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if self.log.waiting_bytes() > WAITING_BYTES {
+        if self.log.waiting_bytes() > memory::fit(WAITING_BYTES) as u64 {
             answer(|done| self.log.barrier(done)).await?;
         }
         let mut records = Vec::new();

@@ -37,6 +37,7 @@ use super::leadership::Contact;
 use super::network::unreachable;
 use super::types::{LogId, NodeId, TypeConfig};
 use super::wire::APPEND_STREAM;
+use crate::memory;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{ConnectError, PeerReader, PeerStream, PeerWriter, Peers};
 
@@ -213,7 +214,7 @@ where
             let connection = self.connection.as_mut().ok_or_else(lost)?;
             let deadline = self.pending.front().map(|first| first.deadline);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
-            let room = self.pending.len() < PIPELINE && bytes < PIPELINE_BYTES;
+            let room = self.pending.len() < PIPELINE && bytes < memory::fit(PIPELINE_BYTES);
             // The answer to the previous heartbeat may have arrived. It counts for this one, but only after this one
             // was sent.
             let beats = matches!(self.purpose, Purpose::Heartbeats);

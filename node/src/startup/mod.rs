@@ -34,6 +34,7 @@ use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
 use crate::members::set_aside;
+use crate::memory;
 use crate::peers::port;
 use crate::startup::parts::{Data, End, Parts};
 use crate::storage::{self, StorageOptions};
@@ -55,6 +56,7 @@ fn engine_threads() -> usize {
 /// Runs until SIGTERM or SIGINT.
 pub fn run(flags: Flags) -> Result<(), StartError> {
     warn_about_etcd_variables();
+    log_memory_limit(&flags);
     check_for_etcd_data(&flags.data_dir)?;
     warn_unless_private("--data-dir", &flags.data_dir);
     if let Some(token) = &flags.registry_token {
@@ -86,6 +88,18 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
             End::RolledBack => set_aside(&flags, set_aside::set_aside)?,
             End::Reopen => info!("the disk has space again: the node opens its data dir again"),
         }
+    }
+}
+
+fn log_memory_limit(flags: &Flags) {
+    let Some(limit) = memory::limit() else { return };
+    let known = format!("the memory is limited to {} MiB", limit >> 20);
+    if limit < memory::MIN {
+        warn!("{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN >> 20);
+    } else if flags.cache_size.0 > limit / 4 {
+        warn!("{known}: with --cache-size {}, the system may kill this node under load", flags.cache_size);
+    } else {
+        info!("{known}, so caches and budgets are smaller");
     }
 }
 

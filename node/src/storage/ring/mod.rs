@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::world::spawn_blocking;
 use muster_ring_core::layout::MIN_RANGES;
+use muster_ring_core::recent::MAX_WRITES;
 use muster_ring_core::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -50,6 +51,7 @@ use super::disk::{DiskMonitor, DiskUser};
 use super::log::Log;
 use super::state::{Cache, Engine, Generation, StateError, Untidy};
 use super::{OpenError, StorageOptions};
+use crate::memory;
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
 
@@ -186,7 +188,7 @@ impl RingStore {
                 digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
                 discards: 0,
                 untidy: Untidy::default(),
-                recent: Recent::new(Duration::ZERO),
+                recent: Recent::with_limit(Duration::ZERO, memory::fit(MAX_WRITES)),
             }),
             horizon: AtomicU64::new(0),
             is_shortening: AtomicBool::new(false),
@@ -321,8 +323,8 @@ impl RingStore {
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
         }
-        if waiting.batch.bytes > MAX_WAITING {
-            return Err(StateError(format!("{} MiB of the ring wait for the disk", MAX_WAITING >> 20)));
+        if waiting.batch.bytes > memory::fit(MAX_WAITING) {
+            return Err(StateError(format!("{} MiB of the ring wait for the disk", waiting.batch.bytes >> 20)));
         }
         let before = key.digest(&own);
         let size = own.size();

@@ -1,0 +1,60 @@
+//! Fits caches and budgets to the memory limit of the container.
+//!
+//! Their usual sizes suit 1 GiB. Under a lower limit they shrink in proportion: with 128 MiB, a cache of 64 MiB gets 8.
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The memory for which the usual sizes were chosen.
+const AMPLE: u64 = 1 << 30;
+/// The least memory that a node needs. Smaller budgets would not hold the largest requests.
+pub(crate) const MIN: u64 = 128 << 20;
+
+/// The limit of this process's cgroup in bytes, if it is low enough to matter.
+pub(crate) fn limit() -> Option<u64> {
+    static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
+        let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+        lowest_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < AMPLE)
+    });
+    if cfg!(any(test, simulated)) { None } else { *LIMIT }
+}
+
+/// The part of a usual size that fits the limit.
+pub(crate) fn fit(usual: usize) -> usize {
+    limit().map_or(usual, |limit| (usual as u64 * limit.max(MIN) / AMPLE) as usize)
+}
+
+/// The lowest limit of a process's group and its ancestors. In a container, only the root of that path may exist.
+fn lowest_limit(groups: &str, root: &Path) -> Option<u64> {
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
+        // Version 2 of cgroups has one tree, and version 1 has a tree for each controller.
+        let names: &[&str] =
+            if controllers.is_empty() { &["memory.max", "memory.high"] } else { &["memory.limit_in_bytes"] };
+        for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.extend(names.iter().map(|name| root.join(controllers).join(ancestor).join(name)));
+        }
+    }
+    files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_all_ancestors_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in
+            [("pod/memory.max", "300\n"), ("pod/app/memory.max", "max\n"), ("memory/memory.limit_in_bytes", "200\n")]
+        {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        assert_eq!(lowest_limit("0::/pod/app\n", root.path()), Some(300));
+        assert_eq!(lowest_limit("3:cpu:/\n2:memory:/docker/7f\n", root.path()), Some(200));
+        assert_eq!(lowest_limit("0::/\nnonsense", root.path()), None);
+    }
+}
