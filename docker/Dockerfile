@@ -22,7 +22,8 @@ COPY --from=builder /out/etc /etc
 # The programs run as this user. A new volume takes over the owner.
 COPY --from=builder --chown=65532:65532 /out/data /data
 COPY --from=builder /out/bin/muster /out/bin/muster-registry /
-ENV PATH=/ MUSTER_DATA_DIR=/data/registry
+# With this address, `docker exec REGISTRY /muster status` finds the nodes.
+ENV PATH=/ MUSTER_DATA_DIR=/data/registry MUSTER_REGISTRY_ADDRESS=http://127.0.0.1:8080
 USER 65532:65532
 VOLUME /data
 EXPOSE 8080

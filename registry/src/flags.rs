@@ -26,6 +26,13 @@ pub struct Flags {
     #[arg(long, value_name = "ADDR", env = "MUSTER_HTTP", default_value = "0.0.0.0:8080")]
     pub http: SocketAddr,
 
+    /// Answer only to these host names, to localhost and to IP addresses.
+    ///
+    /// This keeps web pages out (DNS rebinding). By default, a registry that is not on loopback answers to every name.
+    #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
+          value_parser = muster_listener::host_name)]
+    pub allowed_hosts: Vec<String>,
+
     /// The directory for the list of nodes and the record of which node founded which cluster.
     ///
     /// It is created if it is missing, and only one registry at a time may use it. If it is lost while nodes run, the

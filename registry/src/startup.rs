@@ -122,7 +122,12 @@ impl Serving {
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
         let token =
             flags.registry_token.clone().map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
-        let site = Site { tls: flags.tls.load()?, token: token.transpose()?.map(Arc::new), ..Site::default() };
+        let site = Site {
+            allowed_hosts: flags.allowed_hosts.clone(),
+            tls: flags.tls.load()?,
+            token: token.transpose()?.map(Arc::new),
+            ..Site::default()
+        };
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
         let listener = listen(flags.http, &flags.data_dir)?;
         let address = listener.local_addr().map_err(system("the address listened on"))?;

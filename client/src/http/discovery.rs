@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt, future, stream};
+use reqwest::Url;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -80,10 +81,11 @@ impl Client {
                 Ok(mut nodes) => {
                     // The client asks them in this order, and a node without a cluster has no data.
                     nodes.sort_by_key(|node| node.cluster_id.is_none());
-                    let listed: Vec<_> = nodes
+                    let mut listed: Vec<_> = nodes
                         .iter()
                         .filter_map(|node| Some((node.id, self.shared.transport.endpoint(&reachable(node)?).ok()?)))
                         .collect();
+                    listed.splice(..0, self.published(url, &listed).await);
                     if !listed.is_empty() {
                         // The registry may be cut off from some nodes, so only the nodes' own lists make it forget any.
                         self.routes().take_over(&listed, None, !self.shared.settings.discovery);
@@ -100,6 +102,17 @@ impl Client {
             tried.push(Tried { endpoint: url.to_string(), reason });
         }
         Err(Error::NoAnswer { outcome: Outcome::NotApplied, tried })
+    }
+
+    /// Finds a listed node on a port of this machine. A registry on loopback that lists other addresses is probably in a
+    /// container, and Docker Desktop lets the host reach only published ports.
+    async fn published(&self, registry: &str, listed: &[(Uuid, Endpoint)]) -> Option<(Uuid, Endpoint)> {
+        let is_local = |url: &Url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        let registry = Url::parse(registry).ok().filter(is_local)?;
+        let node = Url::parse(&listed.first()?.1).ok().filter(|node| !is_local(node))?;
+        let endpoint = self.shared.transport.endpoint(&format!("{}:{}", registry.host_str()?, node.port()?)).ok()?;
+        let id = self.node_at(&endpoint).await?;
+        listed.iter().any(|(listed, _)| *listed == id).then_some((id, endpoint))
     }
 
     /// Updates the known nodes in the background if it is time. `node` has just answered.
@@ -158,17 +171,15 @@ impl Client {
     /// Checks that a member's own address leads to it from here. Inside Docker, for example, it may not, and calls
     /// would then wait for it in vain although a given endpoint works.
     async fn checked(&self, id: Uuid, endpoint: Endpoint) -> Option<(Uuid, Endpoint)> {
-        if self.routes().is_usable(&endpoint, Instant::now()) {
-            return Some((id, endpoint));
-        }
+        let is_usable = self.routes().is_usable(&endpoint, Instant::now());
+        (is_usable || self.node_at(&endpoint).await == Some(id)).then_some((id, endpoint))
+    }
+
+    /// The id of the node that answers at an address.
+    async fn node_at(&self, endpoint: &Endpoint) -> Option<Uuid> {
         let request = Request::get("/livez".to_owned());
-        let answer = self
-            .shared
-            .transport
-            .send(&endpoint, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT })
-            .await
-            .ok()?;
-        (answer.id(header::NODE) == Some(id)).then_some((id, endpoint))
+        let limits = Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT };
+        self.shared.transport.send(endpoint, &request, limits).await.ok()?.id(header::NODE)
     }
 }
 

@@ -6,6 +6,7 @@
 //!   in `Origin` or `Sec-Fetch-Site`, and such a change is refused.
 //! - The owner of `evil.example` lets this name resolve to 127.0.0.1 (DNS rebinding). To the browser, page and server
 //!   are then one site, and the page can read as well. So a server on loopback refuses host names that are not its own.
+//!   A server in a container cannot tell that its port is published on loopback, so it needs `--allowed-hosts`.
 //!
 //! Other programs send neither header. The first rule is that of Go's `http.CrossOriginProtection`.
 
@@ -18,20 +19,23 @@ use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_common::tls::Renewing;
 use subtle::ConstantTimeEq;
 
+use crate::Site;
+
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The checks against web pages of other sites.
 #[derive(Debug, Clone)]
 pub(crate) struct Guard {
-    /// The host names of a server on loopback. `None`: it is not on loopback, and answers to every name.
+    /// The host names of the server. `None`: it answers to every name.
     names: Option<Vec<String>>,
 }
 
 impl Guard {
-    /// The guard of a server that listens on `address` and is also called by `names`.
-    pub(crate) fn new(address: SocketAddr, names: &[String]) -> Self {
-        let names = || names.iter().cloned().chain(["localhost".to_owned()]).collect();
-        Self { names: address.ip().to_canonical().is_loopback().then(names) }
+    /// The guard of a server that listens on `address`.
+    pub(crate) fn new(address: SocketAddr, site: &Site) -> Self {
+        let names = || [&site.names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
+        let checks_names = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
+        Self { names: checks_names.then(names) }
     }
 
     /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
@@ -56,7 +60,7 @@ impl Guard {
         {
             let host: String = host.chars().take(100).collect();
             return Some(format!(
-                "this server listens on loopback only and does not know the host name `{host}`; use localhost or an IP address"
+                "this server does not know the host name `{host}`; use localhost or an IP address, or add it to --allowed-hosts"
             ));
         }
         let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
@@ -70,6 +74,15 @@ impl Guard {
         };
         is_foreign.then(|| "a web page of another site may not change anything here; nothing was done".to_owned())
     }
+}
+
+/// Parses a value of `--allowed-hosts`.
+///
+/// # Errors
+/// When the text is not a plain host name.
+pub fn host_name(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    if is_name { Ok(text.to_owned()) } else { Err("write a host name, without a scheme, a port or wildcards") }
 }
 
 /// The credential that a request lacks.
@@ -115,7 +128,8 @@ mod tests {
     use super::*;
 
     fn refuses(listens: &str, method: Method, given: &[(HeaderName, &'static str)]) -> bool {
-        let guard = Guard::new(listens.parse().unwrap(), &["Node.example".to_owned()]);
+        let guard =
+            Guard::new(listens.parse().unwrap(), &Site { names: vec!["Node.example".to_owned()], ..Site::default() });
         let mut headers = HeaderMap::new();
         for (name, value) in given {
             headers.insert(name.clone(), HeaderValue::from_static(value));

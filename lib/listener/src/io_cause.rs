@@ -49,7 +49,10 @@ impl fmt::Display for IoCause {
             Self::Memory => "free some memory and try again; the data is not affected",
             Self::Busy => "try again; the data is not affected",
             Self::Space => "free some space on that disk",
-            Self::Permission => "check the permissions of --data-dir",
+            Self::Permission => {
+                let user = rustix::process::geteuid().as_raw();
+                return write!(f, "check the permissions of --data-dir: user {user} must be able to write there");
+            }
             Self::Device => "check --data-dir and its disk",
         })
     }

@@ -42,6 +42,7 @@ pub use endless::{TooManyStreams, endless};
 pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;
 use guard::Guard;
+pub use guard::host_name;
 pub use http2::{Grpc, send, unless_reset};
 use idle::{IdleMonitor, Progress, Watched};
 pub use io_cause::IoCause;
@@ -66,6 +67,8 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 pub struct Site {
     /// On loopback, the server answers only to localhost, to IP addresses and to these host names.
     pub names: Vec<String>,
+    /// Further host names. If there are any, the server checks the names on every address.
+    pub allowed_hosts: Vec<String>,
     /// Headers of every response of the routes.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// If this is set, clients must use TLS.
@@ -130,7 +133,7 @@ where
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
     SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();
-    let guard = Guard::new(listener.local_addr()?, &site.names);
+    let guard = Guard::new(listener.local_addr()?, &site);
     site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
     let places = http2::CallBudgets::new();
     let factory = move || {

@@ -59,6 +59,12 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050", value_parser = value::listen)]
     pub http: Listen,
 
+    /// Answer only to these host names, besides those that --http describes. This keeps web pages out (DNS rebinding).
+    /// None by default: a node that is not on loopback then answers to every name.
+    #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
+          value_parser = muster_listener::host_name)]
+    pub allowed_hosts: Vec<String>,
+
     /// The address for other nodes: gossip on UDP, replication on TCP. By default port 8051 of all networks, even if --http
     /// is local. Port 0 works as for --http.
     #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051", value_parser = value::address)]

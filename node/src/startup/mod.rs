@@ -139,7 +139,12 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     // This comes first, because a program that reads `ready` may send a signal at once.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let keys = keys(flags)?;
-    let site = Site { names: flags.names(), tls: flags.tls.load()?, ..Site::default() };
+    let site = Site {
+        names: flags.names(),
+        allowed_hosts: flags.allowed_hosts.clone(),
+        tls: flags.tls.load()?,
+        ..Site::default()
+    };
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
     let (http, peer) = bind(flags, &data.identity).await?;

@@ -191,11 +191,11 @@ impl Report {
         }
         if !waiting.is_empty() {
             let verb = if waiting.len() == 1 { "is" } else { "are" };
-            self.add(
-                Level::Critical,
-                format!("{} {verb} in no cluster yet", waiting.join(", ")),
-                "A new node waits for a registry, a peer, or more nodes (--bootstrap-expect). Its log says for which.",
-            );
+            let mut new = statuses(evidence).filter(|status| status.cluster_id.is_none());
+            let advice =
+                new.find_map(|status| Some(format!("{} says: {}", status.name, status.no_leader_reason.as_ref()?)));
+            let advice = advice.unwrap_or_default();
+            self.add(Level::Critical, format!("{} {verb} in no cluster yet", waiting.join(", ")), advice);
         }
     }
 

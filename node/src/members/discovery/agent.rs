@@ -11,6 +11,7 @@ use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
 use muster_client::http::{Credentials, Registry};
 use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -35,6 +36,8 @@ pub struct Picture {
     pub own: Option<Uuid>,
     /// Clusters that were recovered as that one.
     pub replaced: Vec<Uuid>,
+    /// The URL of the cluster's record at each registry.
+    pub records: Vec<String>,
 }
 
 impl Picture {
@@ -70,6 +73,14 @@ impl Picture {
             Standing::Silent(registry) => format!("no cluster yet; waiting for {registry}"),
             Standing::Waiting(reason) => format!("no cluster yet; {reason}"),
             Standing::Offered => "no cluster yet; this node may found it".to_owned(),
+            Standing::Cluster(id) if self.own.is_none() && self.seeds.iter().all(|seed| seed.cluster_id.is_none()) => {
+                let records: Vec<String> = self.records.iter().map(|url| format!("'{url}?cluster_id={id}'")).collect();
+                format!(
+                    "the registries know cluster {id}, but no running member that could let this node in. Start its \
+                     nodes. If they are gone for good, start over with an empty cluster: curl -X DELETE {}",
+                    records.join(" ")
+                )
+            }
             Standing::Cluster(id) if self.own.is_none() => {
                 format!("the registries know cluster {id}; this node waits until a member lets it in")
             }
@@ -129,7 +140,9 @@ impl Discovery {
         let unheard = registries.iter().map(|registry| (registry.endpoint().to_owned(), Word::Untried)).collect();
         let own = registration.cluster_id;
         let replaced = registration.replaces.clone();
-        let picture = watch::Sender::new(Picture { own, replaced, ..Picture::default() });
+        let name = utf8_percent_encode(&registration.cluster, NON_ALPHANUMERIC);
+        let records = registries.iter().map(|registry| format!("{}/clusters/{name}", registry.endpoint())).collect();
+        let picture = watch::Sender::new(Picture { own, replaced, records, ..Picture::default() });
         let shared = AgentShared {
             id,
             registries,
@@ -329,5 +342,13 @@ fn draw(registries: &[Said], own: Option<Uuid>, before: &Picture) -> Picture {
     if answering == 0 {
         seeds.clone_from(&before.seeds);
     }
-    Picture { standing: weigh(registries), forgotten, seeds, answering, own, replaced: Vec::new() }
+    Picture {
+        standing: weigh(registries),
+        forgotten,
+        seeds,
+        answering,
+        own,
+        replaced: Vec::new(),
+        records: before.records.clone(),
+    }
 }
