@@ -67,13 +67,6 @@ impl Leave {
                 io::stderr(),
                 "muster: waiting for other nodes to copy the data of {name}; `muster ring` shows the progress"
             );
-            for node in nodes.iter().filter(|node| !node.alive && node.target > node.slots) {
-                let name = output::escaped(node.name.as_bytes());
-                let _ = writeln!(
-                    io::stderr(),
-                    "muster: {name} should receive some of the data, but is away; start it, or remove it with `muster remove`"
-                );
-            }
             while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
                 sleep(POLL_INTERVAL).await;
             }

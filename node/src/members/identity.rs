@@ -171,6 +171,7 @@ impl Identity {
             joins: true,
             left: false,
             is_new: true,
+            has_ring: false,
             ..content
         };
         Self { path: dir.join(FILE), content }.save()

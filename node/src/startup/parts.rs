@@ -200,10 +200,11 @@ impl Parts {
         SimulatedRing(self.ring.ring.clone())
     }
 
-    /// The failed checks of `/readyz`, without HTTP.
+    /// The names and messages of the failed checks of `/readyz`, without HTTP.
     #[cfg(simulated)]
-    pub fn why_not_ready(&self) -> Vec<String> {
-        self.admin.health_checks().into_values().filter(|check| !check.ok).map(|check| check.message).collect()
+    pub fn why_not_ready(&self) -> Vec<(String, String)> {
+        let failed = self.admin.health_checks().into_iter().filter(|(_, check)| !check.ok);
+        failed.map(|(name, check)| (name, check.message)).collect()
     }
 
     /// Leaves the cluster for good, see [`Lifecycle::leave`]. [`Self::run`] must go on meanwhile.

@@ -34,6 +34,7 @@ mod packets;
 mod partition;
 mod recovery;
 mod refusals;
+mod replacements;
 mod revocation;
 mod ring;
 mod ring_growth;

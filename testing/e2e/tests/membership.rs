@@ -271,7 +271,7 @@ async fn without_a_learner_a_dead_voter_keeps_its_seat() {
     })
     .await;
     let shrunk = until(Duration::from_secs(4), async || (voters(&cluster, leader).await != all).then_some(()));
-    assert!(shrunk.await.is_none(), "the number of voters never shrinks by itself");
+    assert!(shrunk.await.is_none(), "three voters stay");
     cluster.nodes[dead].start().await;
     cluster.settled().await;
 }

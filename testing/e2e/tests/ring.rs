@@ -427,20 +427,14 @@ async fn a_node_leaves_after_its_data_has_moved() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn leave_names_the_dead_node_that_it_waits_for() {
+async fn leave_names_the_dead_node_that_would_get_its_data() {
     let mut cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "value").await;
     settled(&cluster, 4).await;
     cluster.nodes[2].kill();
-    let is_away = async || ring(&cluster).await.nodes.iter().any(|node| !node.alive).then_some(());
-    eventually("n3 is away", SOON, is_away).await;
-    let args = ["--endpoint", &cluster.endpoint(0), "--timeout", "2s", "leave", "n4"];
-    let (left, ()) = tokio::join!(run("muster", &args, b""), async {
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        cluster.nodes[2].start().await;
-    });
-    let said = left.exits(0).err;
-    assert!(said.contains("n3 should receive some of the data, but is away"), "{said}");
+    cluster.usable().await;
+    let said = run("muster", &["--endpoint", &cluster.endpoint(0), "leave", "n4"], b"").await.exits(1).err;
+    assert!(said.contains("would go to absent nodes: n3"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -515,16 +509,12 @@ async fn slots_continue_from_their_last_copy() {
         eventually(&args.join(" "), SOON, async || (muster(args).await.status == Some(0)).then_some(())).await;
     };
     [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());
-    for lost in ["n4", "n5"] {
-        succeeds(&["remove", lost]).await;
-    }
-    eventually("the ring names its slots without a majority", SOON, async || {
-        let refused = muster(&["ring", "forget", "n4"]).await.exits(1);
-        (refused.err.contains("--force") && ring(&cluster).await.unavailable > 0).then_some(())
-    })
-    .await;
+    cluster.usable().await;
+    let refused = muster(&["remove", "n4"]).await.exits(1);
+    assert!(refused.err.contains("no majority without the disks of n4, n5"), "{}", refused.err);
     for lost in ["n4", "n5"] {
         succeeds(&["ring", "forget", "--force", lost]).await;
+        succeeds(&["remove", lost]).await;
     }
     settled(&cluster, 3).await;
     for key in keys() {

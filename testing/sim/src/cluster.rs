@@ -39,6 +39,8 @@ const SNAPSHOT_EVERY: u64 = 64 << 10;
 const LEADER_CHECK: Duration = Duration::from_millis(20);
 /// How long a transfer of the leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stopping node waits until others have heard its goodbye.
+const GOODBYE: Duration = Duration::from_millis(400);
 
 /// The nodes and their simulation.
 pub struct Cluster {
@@ -52,6 +54,10 @@ pub struct Cluster {
     pub layouts: Layouts,
     /// The setting `voters` of the cluster. Change it before the first node starts.
     pub wanted_voters: usize,
+    /// The setting `replace-after`, in the same way.
+    pub replace_after: &'static str,
+    /// The zone of each node, or none at all.
+    pub zones: Vec<char>,
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -75,7 +81,9 @@ struct Node {
 /// A process of a node.
 #[derive(Debug, Default)]
 struct Process {
-    replication: Weak<Replication>,
+    parts: Weak<Parts>,
+    /// It has got SIGTERM.
+    is_stopping: bool,
     /// The id of the node, and the layout that it uses.
     layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
     ended: Option<Result<End, String>>,
@@ -113,6 +121,8 @@ impl Cluster {
             recorder,
             layouts: Layouts::default(),
             wanted_voters: 5,
+            replace_after: "3s",
+            zones: Vec::new(),
             nodes,
             clients: count,
             founded: false,
@@ -142,7 +152,10 @@ impl Cluster {
         add("--data-dir", self.nodes[node].dir.display().to_string());
         add("--cache-size", "1MiB".to_owned());
         add("--voters", self.wanted_voters.to_string());
-        add("--replace-after", "3s".to_owned());
+        add("--replace-after", self.replace_after.to_owned());
+        if let Some(zone) = self.zones.get(node) {
+            add("--zone", zone.to_string());
+        }
         // The first node creates the cluster. Later, with an empty disk, it has to join the others.
         if !self.nodes[node].alone && (node != 0 || self.founded) {
             for other in (0..self.count()).filter(|other| *other != node) {
@@ -230,12 +243,29 @@ impl Cluster {
 
     /// Inspects the replication of a node, if its process runs.
     pub fn look<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Replication>) -> T) -> Option<T> {
+        self.look_at_parts(node, |parts| inspect(&parts.replication))
+    }
+
+    /// Inspects the parts of a node, if its process runs.
+    pub fn look_at_parts<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Parts>) -> T) -> Option<T> {
         if !self.sim.is_awake(node) {
             return None;
         }
-        let replication =
-            self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner).replication.upgrade()?;
-        Some(self.sim.within(node, || inspect(&replication)))
+        let parts = self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner).parts.upgrade()?;
+        Some(self.sim.within(node, || inspect(&parts)))
+    }
+
+    /// Begins to stop a node as SIGTERM does, with or without `--leave-on-stop`.
+    pub fn terminate(&mut self, node: usize, leaves: bool) {
+        let parts = self.look_at_parts(node, Arc::clone).expect("the node runs");
+        let process = self.nodes[node].process.clone();
+        process.lock().unwrap_or_else(PoisonError::into_inner).is_stopping = true;
+        self.sim.spawn(node, async move {
+            let end = if leaves { parts.leave().await } else { Ok(End::Stopped) };
+            parts.replication.step_aside().await;
+            let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
+            process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(end.map_err(|error| error.to_string()));
+        });
     }
 
     /// Checks that all nodes are voters, and that no other voter exists.
@@ -328,6 +358,7 @@ impl Cluster {
                 self.layouts.note(*id, &layout.borrow_and_update(), muster_sim_runtime::now());
             }
             let ended = process.ended.take();
+            let is_stopping = process.is_stopping;
             drop(process);
             match ended {
                 None => {}
@@ -339,6 +370,7 @@ impl Cluster {
                 }
                 // The simulated disks are never full.
                 Some(Ok(End::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
+                Some(Ok(End::Stopped | End::Left)) if is_stopping => self.stop(node, false),
                 Some(Ok(End::Stopped | End::Left)) => return Err(format!("n{node} was removed without a request")),
                 Some(Err(why)) => return Err(format!("n{node} stopped: {why}")),
             }
@@ -369,8 +401,10 @@ async fn run(
     let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
     let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
     let parts = Parts::start(&flags, data, (udp, tcp), flags.http.address, None).await.map_err(|error| text(&error))?;
+    let parts = Arc::new(parts);
     *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
-        replication: Arc::downgrade(&parts.replication),
+        parts: Arc::downgrade(&parts),
+        is_stopping: false,
         layout: Some((parts.replication.view.me(), parts.simulated_ring().layouts())),
         ended: None,
     };

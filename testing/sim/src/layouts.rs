@@ -109,7 +109,7 @@ impl Layouts {
     }
 }
 
-/// Only `leave` may reduce the number of owners, and no simulated node leaves.
+/// Only `leave` may reduce the number of owners. Runs in which nodes leave ignore this check.
 fn is_placed(layout: &Layout, slot: &Slot) -> bool {
     slot.writers().all(|group| {
         let is_new_member = |(at, node)| layout.members.contains_key(node) && !group[..at].contains(node);

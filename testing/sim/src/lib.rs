@@ -21,6 +21,7 @@ mod door;
 pub mod evidence;
 pub mod faults;
 pub mod layouts;
+pub mod operator;
 pub mod recorder;
 pub mod ring;
 pub mod ring_faults;

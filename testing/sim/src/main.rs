@@ -13,6 +13,7 @@ fn main() -> std::process::ExitCode {
 }
 
 #[cfg(simulated)]
+#[expect(clippy::print_stdout, reason = "a program for a terminal")]
 mod simulated {
     use std::path::PathBuf;
     use std::process::ExitCode;
@@ -20,6 +21,7 @@ mod simulated {
 
     use clap::Parser;
     use muster_sim::course;
+    use muster_sim::operator::{self, Signals};
     use muster_sim::run::{Plan, run};
 
     /// The allocator of `muster-node`. The system's allocator takes a tenth of a run.
@@ -35,6 +37,9 @@ mod simulated {
         /// The number of seeds
         #[arg(long, default_value_t = 1)]
         count: u64,
+        /// Run the impatient operator instead of faults
+        #[arg(long, conflicts_with = "twice")]
+        operator: bool,
         /// Print all events of a run
         #[arg(long)]
         story: bool,
@@ -49,7 +54,6 @@ mod simulated {
         record: Option<PathBuf>,
     }
 
-    #[expect(clippy::print_stdout, reason = "a program for a terminal")]
     pub(super) fn main() -> ExitCode {
         // Every power cut makes the nodes log errors.
         env_logger::init_from_env(env_logger::Env::default().default_filter_or("off"));
@@ -61,35 +65,53 @@ mod simulated {
         let began = Instant::now();
         let mut failed = 0;
         for seed in arguments.from..arguments.from + arguments.count {
-            let plan = Plan { seed, ..Plan::default() };
-            let report = run(&plan);
-            if arguments.story {
-                report.log.iter().for_each(|line| println!("{line}"));
-            }
-            println!(
-                "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
-                report.trace,
-                report.length,
-                report.record.counts(),
-                report.record.ring.len(),
-                report.situations,
-                report.violations.len()
-            );
-            report.violations.iter().take(10).for_each(|violation| println!("  {violation}"));
-            let different = arguments.twice.then(|| run(&plan)).filter(|again| again.trace != report.trace);
-            if let Some(again) = &different {
-                let at = again.traces.iter().zip(&report.traces).position(|(one, other)| one != other);
-                println!("  the second run differs from {at:?} ms on");
-            }
-            if !report.violations.is_empty() || different.is_some() {
+            let passed = if arguments.operator { run_operator(seed, &arguments) } else { run_faults(seed, &arguments) };
+            if !passed {
                 failed += 1;
                 if !arguments.keep_going {
-                    println!("reproduce it with: testing/sim/cargo run -- --from {seed} --story");
+                    let kind = if arguments.operator { " --operator" } else { "" };
+                    println!("reproduce it with: testing/sim/cargo run --{kind} --from {seed} --story");
                     break;
                 }
             }
         }
         println!("{failed} of {} seeds failed in {:.1} s", arguments.count, began.elapsed().as_secs_f64());
         if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+
+    /// Returns whether the seed has passed.
+    fn run_faults(seed: u64, arguments: &Arguments) -> bool {
+        let plan = Plan { seed, ..Plan::default() };
+        let report = run(&plan);
+        if arguments.story {
+            report.log.iter().for_each(|line| println!("{line}"));
+        }
+        println!(
+            "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
+            report.trace,
+            report.length,
+            report.record.counts(),
+            report.record.ring.len(),
+            report.situations,
+            report.violations.len()
+        );
+        report.violations.iter().take(10).for_each(|violation| println!("  {violation}"));
+        let different = arguments.twice.then(|| run(&plan)).filter(|again| again.trace != report.trace);
+        if let Some(again) = &different {
+            let at = again.traces.iter().zip(&report.traces).position(|(one, other)| one != other);
+            println!("  the second run differs from {at:?} ms on");
+        }
+        report.violations.is_empty() && different.is_none()
+    }
+
+    /// Returns whether the seed has passed.
+    fn run_operator(seed: u64, arguments: &Arguments) -> bool {
+        let result = operator::run(seed, Signals::Present);
+        match &result {
+            Ok(story) if arguments.story => println!("seed {seed}: {story}"),
+            Ok(story) => println!("seed {seed}: {}", story.lines().next_back().unwrap_or_default()),
+            Err(story) => println!("seed {seed} FAILED: {story}"),
+        }
+        result.is_ok()
     }
 }

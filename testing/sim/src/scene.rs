@@ -44,9 +44,18 @@ impl<T: Clone> Answer<T> {
 
 /// Starts a task on the clients' machine.
 pub fn spawn<T: Send + 'static>(cluster: &Cluster, task: impl Future<Output = T> + Send + 'static) -> Answer<T> {
+    spawn_on(cluster, cluster.clients(), task)
+}
+
+/// Starts a task on a machine.
+pub fn spawn_on<T: Send + 'static>(
+    cluster: &Cluster,
+    machine: usize,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Answer<T> {
     let answer = Answer::default();
     let result = answer.0.clone();
-    cluster.sim.spawn(cluster.clients(), async move {
+    cluster.sim.spawn(machine, async move {
         let seen = task.await;
         *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(seen);
     });

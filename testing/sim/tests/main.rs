@@ -6,6 +6,7 @@ mod evidence;
 mod heartbeats;
 mod layouts;
 mod lost_majority;
+mod operator;
 mod read_index;
 mod ring;
 mod seeds;

@@ -31,6 +31,7 @@ impl Running {
     fn start(dir: &Path) -> Self {
         let http = "127.0.0.1:0".parse().unwrap();
         let flags = Flags {
+            allowed_hosts: Vec::new(),
             http,
             data_dir: dir.to_owned(),
             lease: Duration::from_secs(2),

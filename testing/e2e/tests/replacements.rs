@@ -1,0 +1,139 @@
+//! An operator replaces and removes nodes, and trusts only readiness and the answers of the command line.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::time::Duration;
+
+use muster_e2e::cli::{CommandOutput, muster};
+use muster_e2e::cluster::SOON;
+use muster_e2e::{Cluster, Plan, eventually};
+
+/// 60 s: votes move after ten, and a thousand slots move in several steps.
+const LATER: Duration = Duration::from_secs(60);
+
+async fn ask(cluster: &Cluster, node: usize, args: &[&str]) -> CommandOutput {
+    muster(&[&["--endpoint", &cluster.endpoint(node)], args].concat()).await
+}
+
+async fn start_until_ready(cluster: &mut Cluster, node: usize) {
+    cluster.nodes[node].start().await;
+    let url = cluster.nodes[node].url("/readyz");
+    eventually("the node is ready", LATER, async || cluster.http.get(&url).send().await.ok()?.is_ok().then_some(()))
+        .await;
+}
+
+fn paths() -> impl Iterator<Item = String> {
+    (0..20).flat_map(|number| ["kv", "d"].map(|space| format!("/{space}/{number}?timeout=20s")))
+}
+
+async fn write_keys(cluster: &Cluster, node: usize, bytes: usize) {
+    for path in paths() {
+        cluster.http.put(cluster.nodes[node].url(&path), vec![7; bytes]).ok().await;
+    }
+}
+
+async fn read_and_write_keys(cluster: &Cluster, node: usize) {
+    for path in paths() {
+        cluster.http.get(cluster.nodes[node].url(&path)).ok().await;
+    }
+    write_keys(cluster, node, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn every_node_can_be_replaced_in_either_order() {
+    let mut cluster = Cluster::start(3).await;
+    write_keys(&cluster, 0, 1).await;
+    for node in 0..3 {
+        cluster.nodes[node].stop().await;
+        cluster.nodes[node].wipe();
+        start_until_ready(&mut cluster, node).await;
+    }
+    for old in 0..3 {
+        let new = cluster.add(&[]);
+        start_until_ready(&mut cluster, new).await;
+        cluster.nodes[old].kill();
+    }
+    read_and_write_keys(&cluster, 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_cannot_leave_right_after_another_has_died() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    ask(&cluster, leader, &["wait", "safe-to-stop"]).await.exits(0);
+    cluster.nodes[(leader + 1) % 3].kill();
+    let refused = ask(&cluster, leader, &["leave", cluster.nodes[(leader + 2) % 3].name()]).await.exits(1);
+    assert!(refused.err.contains("Nothing was changed"), "{}", refused.err);
+    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    cluster.usable().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn five_nodes_scale_down_to_three_that_tolerate_a_failure() {
+    let mut cluster = Cluster::start(5).await;
+    for node in [4, 3] {
+        cluster.nodes[node].stop().await;
+        ask(&cluster, 0, &["wait", "safe-to-stop"]).await.exits(0);
+    }
+    let status = cluster.status(0).await;
+    assert_eq!((status.voters.len(), status.failures_tolerated), (3, 1));
+    // The new ring must not count on the stopped nodes.
+    write_keys(&cluster, 0, 1).await;
+    cluster.start_all().await;
+    let status = cluster.status(0).await;
+    assert_eq!((status.spare_voters(), status.failures_tolerated), (2, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_node_leaves_on_sigterm_or_stays_a_member() {
+    let mut cluster = Plan::new(4).args(&["--leave-on-stop", "--ring-rate", "1MiB"]).start().await;
+    write_keys(&cluster, 0, 1_000_000).await;
+    let first = cluster.nodes[3].id(&cluster.http).await;
+    let ring = cluster.client().ring();
+    cluster.nodes[3].process.send_terminate();
+    eventually("slots move", SOON, async || (ring.layout().await.ok()?.moving > 0).then_some(())).await;
+    assert!(cluster.nodes[3].stop().await.success(), "the second signal interrupts");
+    assert!(cluster.nodes[2].stop().await.success());
+    assert!(cluster.nodes[2].process.has_logged("has not left its cluster"), "it would take the last majority");
+    cluster.start_all().await;
+    assert_eq!(cluster.nodes[3].id(&cluster.http).await, first);
+
+    assert!(cluster.nodes[3].process.terminate(LATER).await.success());
+    assert!(cluster.client().safe_to_stop().await.unwrap().ok);
+    start_until_ready(&mut cluster, 3).await;
+    assert_ne!(cluster.nodes[3].id(&cluster.http).await, first);
+    cluster.nodes[0].kill();
+    read_and_write_keys(&cluster, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn the_leadership_returns_to_the_higher_priority() {
+    let mut cluster = Plan::new(3).args(&["--voters", "3"]).start().await;
+    let preferred = cluster.add(&["--priority", "1"]);
+    for _ in 0..2 {
+        start_until_ready(&mut cluster, preferred).await;
+        ask(&cluster, 0, &["wait", "leader=n4"]).await.exits(0);
+        cluster.nodes[preferred].kill();
+        cluster.usable().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn the_probe_of_the_ring_needs_no_leader() {
+    let mut cluster = Plan::new(1).args(&["--voters", "1"]).start().await;
+    write_keys(&cluster, 0, 1).await;
+    for _ in 0..2 {
+        let new = cluster.add(&[]);
+        start_until_ready(&mut cluster, new).await;
+    }
+    for (killed, fails) in [(0, "/readyz"), (1, "/readyz/ring")] {
+        cluster.http.get(cluster.nodes[2].url("/readyz/ring")).ok().await;
+        cluster.nodes[killed].kill();
+        let url = cluster.nodes[2].url(fails);
+        eventually(fails, SOON, async || (cluster.http.get(&url).send().await.ok()?.status == 503).then_some(())).await;
+    }
+}

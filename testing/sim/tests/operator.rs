@@ -1,0 +1,54 @@
+//! Changes of the nodes: the impatient operator, and scenes for single rules.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
+
+use muster_sim::cluster::Cluster;
+use muster_sim::operator::{Signals, run};
+use muster_sim::scene::{ask, put, run_for, start_cluster, until};
+
+fn wait_for_voters(cluster: &mut Cluster, count: usize) {
+    until(cluster, &format!("{count} voters"), |cluster| (cluster.voters() == count).then_some(()));
+    run_for(cluster, 500);
+}
+
+#[test]
+fn an_impatient_operator_loses_nothing() {
+    for seed in 1..=2 {
+        run(seed, Signals::Present).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+    }
+}
+
+#[test]
+fn with_the_old_readiness_the_operator_breaks_the_cluster() {
+    assert!((1..=5).any(|seed| run(seed, Signals::CatchUpOnly).is_err()));
+}
+
+#[test]
+fn nodes_that_stopped_first_name_the_last_voters() {
+    let mut cluster = start_cluster(1, 5);
+    cluster.set_founded();
+    (0..2).for_each(|node| cluster.stop(node, false));
+    wait_for_voters(&mut cluster, 3);
+    (2..5).for_each(|node| cluster.stop(node, false));
+    (0..3).for_each(|node| cluster.start(node));
+    until(&mut cluster, "the names of the missing voters", |cluster| {
+        let why = cluster.look(0, |it| it.view.why_no_leader())?;
+        (why == "1 of 3 voters are alive, 2 are needed; not seen: n3, n4").then_some(())
+    });
+    cluster.start(3);
+    until(&mut cluster, "a leader", Cluster::leader);
+    cluster.start(4);
+    wait_for_voters(&mut cluster, 5);
+}
+
+#[test]
+fn the_zone_of_the_founders_may_fail() {
+    let mut cluster = Cluster::new(1, 7);
+    cluster.zones = "aaabbcc".chars().collect();
+    (0..5).for_each(|node| cluster.start(node));
+    wait_for_voters(&mut cluster, 5);
+    (5..7).for_each(|node| cluster.start(node));
+    run_for(&mut cluster, 3_000);
+    (0..3).for_each(|node| cluster.stop(node, true));
+    until(&mut cluster, "a leader", Cluster::leader);
+    assert!(ask(&cluster, 3, put("after")).wait(&mut cluster).is_acked());
+}
