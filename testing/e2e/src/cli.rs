@@ -48,6 +48,11 @@ pub async fn run(program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
     finish(Command::new(binaries::program(program)), program, args, input).await
 }
 
+/// Runs a program of the system, such as `docker`, like [`run`].
+pub async fn system(program: &str, args: &[&str]) -> CommandOutput {
+    finish(Command::new(program), program, args, b"").await
+}
+
 pub(crate) async fn finish(mut command: Command, program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MUSTER_")) {
         command.env_remove(name);

@@ -8,6 +8,7 @@ mod assembly;
 mod backup;
 mod cli;
 mod clocks;
+mod containers;
 mod coordination;
 mod crash_at_sync;
 mod deploy;
