@@ -32,7 +32,7 @@ pub(crate) struct Config {
 enum Name {
     /// The number of voting members [default: 5]. Of five voters, two may fail
     Voters,
-    /// How long a voter must be dead before a learner replaces it, at least 1s [default: 5m]
+    /// How long a node must be dead before its data of the ring moves, at least 1s [default: 5m]
     #[value(alias = "replace_after")]
     ReplaceAfter,
     /// How long the history keeps a revision, at least 1s [default: 1h]

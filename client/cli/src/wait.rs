@@ -24,6 +24,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MOVES_TIMEOUT: Duration = Duration::from_secs(900);
 /// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// 10 s for a look at which the node asks all others.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A long wait shows its reason every 15 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// 100 ms between looks.
@@ -70,8 +72,8 @@ enum Condition {
 impl Wait {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
-        let client = connect.client_within(POLL_TIMEOUT)?;
         let awaits_moves = matches!(condition, Condition::SafeToStop);
+        let client = connect.client_within(if awaits_moves { ROLL_CALL_TIMEOUT } else { POLL_TIMEOUT })?;
         let patience = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
         let mut reported = Instant::now();
         let deadline = Instant::now() + patience;

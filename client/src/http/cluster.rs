@@ -46,7 +46,8 @@ impl Client {
     /// Says whether both keyspaces would survive the loss of any one node with its disk. For that, the answering node
     /// asks all others, which takes a second if one is silent.
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
-        self.look("/cluster/safe-to-stop").await
+        let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
+        self.call(&request, Aim::Any, None).await?.into_json()
     }
 
     /// Sets a value of the replicated configuration: `voters`, `replace_after`, `history_keep` or `history_size`.

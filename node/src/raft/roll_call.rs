@@ -44,22 +44,32 @@ impl RollCall {
     /// Asks all replicas and all live members. The roles are as fresh as this node's log.
     pub(crate) async fn census(&self) -> Census {
         let view = &self.view;
-        let mut ids = &view.voters() | &view.learners();
         let roster = view.roster();
         let is_ours = |entry: &RosterEntry| entry.state.is_live() && entry.card.cluster_id == view.cluster_id();
-        ids.extend(roster.members.iter().filter(|(_, entry)| is_ours(entry)).map(|(id, _)| *id));
+        let alive: BTreeSet<Uuid> =
+            roster.members.iter().filter(|(_, entry)| is_ours(entry)).map(|(id, _)| *id).collect();
+        let ids = &(&view.voters() | &view.learners()) | &alive;
         let present = self.ask(&ids).await;
         let wanted_voters = settings::voters(&view.configuration.borrow());
         let layout = view.ring.borrow().clone();
-        let departing = ids.into_iter().filter(|id| view.is_departing(*id)).collect();
-        Census { is_changing: view.is_changing(), voters: view.voters(), wanted_voters, layout, present, departing }
+        let departs = |id: &Uuid| view.is_removed(*id) || present.get(id).is_some_and(|presence| presence.is_departing);
+        let departing = ids.into_iter().filter(departs).collect();
+        Census {
+            is_changing: view.is_changing(),
+            voters: view.voters(),
+            wanted_voters,
+            layout,
+            alive,
+            present,
+            departing,
+        }
     }
 
     /// The answer of this node. `None`: the cluster cannot count on it.
     pub(super) fn answer(&self) -> Option<Presence> {
         let disk = *self.view.disk.borrow();
         let takes_part = self.view.may_vote() && disk.stalled().is_none() && !self.stopping.load(Ordering::Relaxed);
-        takes_part.then_some(Presence { is_full: disk.is_full() })
+        takes_part.then_some(Presence { is_full: disk.is_full(), is_departing: self.view.is_departing(self.view.me()) })
     }
 
     async fn ask_one(&self, id: Uuid, limit: Duration) -> Option<Presence> {
@@ -70,7 +80,7 @@ impl RollCall {
         let call = if version >= ClusterVersion::V3_6 { Call::Presence } else { Call::Ping };
         match self.calls.call(id, call, limit).await.ok()? {
             Answer::Presence(presence) => presence,
-            Answer::Pong => Some(Presence { is_full: false }),
+            Answer::Pong => Some(Presence::default()),
             _ => None,
         }
     }

@@ -296,8 +296,8 @@ impl ClusterView {
         names.join(", ")
     }
 
-    /// Voters that gossip does not know: they died long ago, or before all others were restarted. They keep their
-    /// votes. Empty in the first seconds after a start, because gossip has yet to hear of the live members.
+    /// Voters that gossip does not know: they died long ago, or before all others were restarted. They still
+    /// count. Empty in the first seconds after a start, because gossip has yet to hear of the live members.
     pub fn forgotten(&self) -> BTreeSet<Uuid> {
         if self.started.elapsed() < GOSSIP_WARM_UP {
             return BTreeSet::new();

@@ -170,6 +170,8 @@ pub(crate) enum Answer {
 pub(crate) struct Presence {
     /// Its disk takes no new values.
     pub(crate) is_full: bool,
+    /// It was removed, or is about to leave.
+    pub(crate) is_departing: bool,
 }
 
 /// Why a write or a read index was refused.

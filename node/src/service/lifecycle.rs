@@ -4,7 +4,7 @@
 //!           live nodes have the votes and                    other nodes have
 //!           slots of absent nodes           --leave-on-stop  its slots
 //! Joining ─────────────────────────> Serving ────────> Leaving ─────────> removed
-//!                                       ^─────────────────┘ refused, or restarted
+//!                                       ^─────────────────┘ restarted
 //! ```
 //!
 //! Orchestrators stop the next old node as soon as a new node is ready. So a new node is ready only when that is safe.
@@ -33,6 +33,10 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long this node may take to catch up before a roll call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a stopping node tries to begin leaving. Docker kills a container after 10 s by default.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Once its data moves, the node also outlasts an election or the restart of a receiver.
+const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the leader may take to remove this node, once the node has no data.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -89,7 +93,7 @@ impl Lifecycle {
         };
         log::info!("{message}");
         *self.takeover.lock() = Check::passed(message);
-        self.change_phase(Phase::Joining, Phase::Serving);
+        self.enter(Phase::Serving);
         if let Err(error) = self.context.with_identity(|identity| identity.set_was_ready()).await {
             log::warn!("{error}; after a restart, this node waits like a new one");
         }
@@ -101,23 +105,33 @@ impl Lifecycle {
     /// # Errors
     /// The reason why the node cannot leave, for people.
     pub async fn leave(&self) -> Result<(), String> {
-        let Replication { view, requests, .. } = &*self.replication;
-        let me = view.me();
+        let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
         loop {
-            self.catch_up().await?;
-            if view.version() < ClusterVersion::V3_6 {
-                return Err("not all nodes run release 3.6 or later".to_owned());
-            }
-            requests.check_removal(me, true).await.map_err(|refusal| refusal.to_string())?;
-            self.change_phase(Phase::Joining, Phase::Leaving);
-            self.change_phase(Phase::Serving, Phase::Leaving);
-            if !self.storage.state().layout().borrow().may_have_data(me) {
-                break;
+            match self.try_to_leave().await {
+                Ok(true) => return Ok(()),
+                Ok(false) => deadline = Instant::now() + INTERRUPTION_TIMEOUT,
+                Err(why) if Instant::now() >= deadline => return Err(why),
+                Err(why) => log::debug!("this node cannot leave yet: {why}"),
             }
             sleep(MAX_PAUSE).await;
         }
+    }
+
+    /// Returns false while this node still has data of the ring.
+    async fn try_to_leave(&self) -> Result<bool, String> {
+        let Replication { view, requests, .. } = &*self.replication;
+        let me = view.me();
+        self.catch_up().await?;
+        if view.version() < ClusterVersion::V3_6 {
+            return Err("not all nodes run release 3.6 or later".to_owned());
+        }
+        requests.check_removal(me, true).await.map_err(|refusal| refusal.to_string())?;
+        self.enter(Phase::Leaving);
+        if self.storage.state().layout().borrow().may_have_data(me) {
+            return Ok(false);
+        }
         let removed = requests.leave(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await;
-        removed.map_err(|refusal| refusal.to_string())
+        removed.map(|()| true).map_err(|refusal| refusal.to_string())
     }
 
     /// Waits until the cluster has no gaps, or only such as it cannot close. Returns these.
@@ -130,7 +144,10 @@ impl Lifecycle {
             let gaps = census.iter().flat_map(Census::gaps).collect::<Vec<_>>();
             if census.is_none() || gaps.iter().any(Gap::closes) {
                 stuck_since = Instant::now();
-            } else if census.is_some_and(|census| census.is_complete()) || stuck_since.elapsed() >= PATIENCE {
+            } else if gaps.is_empty()
+                || census.is_some_and(|census| census.is_complete())
+                || stuck_since.elapsed() >= PATIENCE
+            {
                 return gaps;
             }
             if !gaps.is_empty() {
@@ -141,9 +158,10 @@ impl Lifecycle {
         }
     }
 
-    fn change_phase(&self, from: Phase, to: Phase) {
-        if self.card.borrow().phase == from {
-            self.card.send_modify(|card| card.phase = to);
+    /// A leaving node keeps that phase.
+    fn enter(&self, phase: Phase) {
+        if self.card.borrow().phase != Phase::Leaving {
+            self.card.send_modify(|card| card.phase = phase);
         }
     }
 

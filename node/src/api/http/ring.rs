@@ -66,7 +66,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     allowed(app, request, raw_key, Access::Read)?;
     let latest = found.record.versions().first().map(|latest| latest.dot);
-    let context = found.record.context(&key, |version| wants_all || Some(version.dot) == latest);
+    let context = app.ring.context(&found, &key, |version| wants_all || Some(version.dot) == latest);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
             // Checked before the values are copied, and encoded as longer text.
@@ -232,7 +232,7 @@ async fn write(
     let change = RingChange { id, sent_before, seen, value, metadata };
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
-    let context = found.record.context(name.as_bytes(), |version| version.write == id);
+    let context = app.ring.context(&found, name.as_bytes(), |version| version.write == id);
     let written = RingWritten { key: name, context, copies: found.copies };
     let mut response = answer::json(StatusCode::OK, &written);
     describe(app, response.headers_mut(), &found, &written.context);

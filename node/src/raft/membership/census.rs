@@ -24,6 +24,8 @@ pub(crate) struct Census {
     /// Whether a change of the membership is under way.
     pub(in crate::raft) is_changing: bool,
     pub(in crate::raft) layout: Arc<Layout>,
+    /// The members that gossip takes for alive.
+    pub(in crate::raft) alive: BTreeSet<Uuid>,
     pub(in crate::raft) present: Present,
     /// The nodes that were removed, or are about to leave.
     pub(in crate::raft) departing: BTreeSet<Uuid>,
@@ -32,8 +34,10 @@ pub(crate) struct Census {
 /// A reason why a node must not stop or leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Gap {
-    /// These nodes are absent or departing, and still vote.
+    /// These nodes are absent, and still vote.
     Votes(BTreeSet<Uuid>),
+    /// These nodes are leaving. They vote until they have handed off all their data, which a full disk can prevent.
+    Departures(BTreeSet<Uuid>),
     /// The voters are changing, or will.
     VotersChange,
     /// These nodes are absent or departing, and hold this many slots that can move.
@@ -46,11 +50,11 @@ pub(crate) enum Gap {
     FewVoters(usize),
     /// Without these absent nodes, this many slots have no majority.
     LostSlots(BTreeSet<Uuid>, usize),
-    /// Slots wait for these nodes, whose disks are full.
+    /// These nodes are needed, but their disks are full.
     FullDisks(BTreeSet<Uuid>),
     /// These nodes would receive data, but are absent.
     AbsentReceivers(BTreeSet<Uuid>),
-    /// Of the voters that would remain, these are absent, and the rest is no majority.
+    /// These voters are absent, and the others are no majority before or after a removal.
     NoMajority(BTreeSet<Uuid>),
 }
 
@@ -64,6 +68,7 @@ impl Gap {
     pub(crate) fn describe(self, names: impl Fn(BTreeSet<Uuid>) -> String) -> String {
         match self {
             Self::Votes(ids) => format!("votes have yet to move away from {}", names(ids)),
+            Self::Departures(ids) => format!("these voters are still leaving: {}", names(ids)),
             Self::VotersChange => "the voters are changing".to_owned(),
             Self::Slots(ids, count) => format!("{count} slots of the ring have yet to move away from {}", names(ids)),
             Self::Copies(count) => format!("{count} slots of the ring have yet to get their third copy"),
@@ -76,7 +81,9 @@ impl Gap {
                  `muster ring forget --help` if the disks are lost",
                 names(ids)
             ),
-            Self::FullDisks(ids) => format!("slots of the ring cannot move to the full disks of {}", names(ids)),
+            Self::FullDisks(ids) => {
+                format!("these nodes can take no data, because their disks are full: {}", names(ids))
+            }
             Self::AbsentReceivers(ids) => format!(
                 "some of its data of the ring would go to absent nodes: {}; start them, or use `muster remove`",
                 names(ids)
@@ -93,10 +100,9 @@ impl Census {
         self.present.contains_key(&id)
     }
 
-    /// Whether all voters and all holders of slots have answered.
+    /// Whether all voters, holders of slots and live members have answered.
     pub(crate) fn is_complete(&self) -> bool {
-        let holders = self.ids(self.layout.slots.iter().flat_map(Slot::holders));
-        holders.union(&self.voters).all(|id| self.is_present(*id))
+        self.needed().union(&self.alive).all(|id| self.is_present(*id))
     }
 
     /// Why no further node may stop. Empty: the cluster survives the loss of any node with its disk.
@@ -106,16 +112,18 @@ impl Census {
             ..MIN_VOTERS => vec![Some(Gap::FewNodes(nodes))],
             _ => vec![self.gap_of_votes(), self.gap_of_slots()],
         };
-        gaps.into_iter().chain([self.lost_slots(|_| true)]).flatten().collect()
+        gaps.into_iter().chain([self.lost_slots(|_| true), self.full_disks(self.needed())]).flatten().collect()
     }
 
     /// Why the cluster cannot let a member go. A present member hands its data over first, and an absent one cannot.
     pub(crate) fn why_needed(&self, id: Uuid) -> Option<Gap> {
-        let remaining: BTreeSet<Uuid> = self.voters.iter().copied().filter(|voter| *voter != id).collect();
-        let remaining = &remaining - &self.departing;
-        let absent: BTreeSet<Uuid> = remaining.iter().copied().filter(|voter| !self.is_present(*voter)).collect();
-        if self.voters.contains(&id) && absent.len() * 2 >= remaining.len() {
-            return Some(Gap::NoMajority(absent));
+        let mut remaining = &self.voters - &self.departing;
+        remaining.remove(&id);
+        for voters in [&self.voters, &remaining] {
+            let absent: BTreeSet<Uuid> = voters.iter().copied().filter(|voter| !self.is_present(*voter)).collect();
+            if self.voters.contains(&id) && absent.len() * 2 >= voters.len() {
+                return Some(Gap::NoMajority(absent));
+            }
         }
         let number = self.layout.number(id).filter(|_| self.layout.may_have_data(id))?;
         let lost = self.lost_slots(|slot| slot.is_held_by(number));
@@ -129,35 +137,44 @@ impl Census {
         if !absent.is_empty() {
             return Some(Gap::AbsentReceivers(absent));
         }
-        let full: BTreeSet<Uuid> = receivers().filter(|other| self.is_full(*other)).collect();
-        (!full.is_empty()).then_some(Gap::FullDisks(full))
+        self.full_disks(receivers().collect())
+    }
+
+    /// The voters and the holders of slots.
+    fn needed(&self) -> BTreeSet<Uuid> {
+        &self.ids(self.layout.slots.iter().flat_map(Slot::holders)) | &self.voters
+    }
+
+    fn full_disks(&self, mut among: BTreeSet<Uuid>) -> Option<Gap> {
+        among.retain(|id| self.is_full(*id));
+        (!among.is_empty()).then_some(Gap::FullDisks(among))
     }
 
     fn gap_of_votes(&self) -> Option<Gap> {
-        let gone: BTreeSet<Uuid> = self.voters.iter().copied().filter(|id| !self.stays(*id)).collect();
+        let gone: BTreeSet<Uuid> = self.voters.iter().copied().filter(|id| !self.is_present(*id)).collect();
+        let leaving = &self.voters & &self.departing;
         let are_few = self.voters.len() < MIN_VOTERS;
         if !gone.is_empty() {
             Some(Gap::Votes(gone))
         } else if are_few && self.wanted_voters < MIN_VOTERS {
             Some(Gap::FewVoters(self.wanted_voters))
+        } else if are_few || self.is_changing {
+            Some(Gap::VotersChange)
         } else {
-            (are_few || self.is_changing).then_some(Gap::VotersChange)
+            (!leaving.is_empty()).then_some(Gap::Departures(leaving))
         }
     }
 
+    /// Leaves out the slots that [`Self::lost_slots`] and [`Self::full_disks`] report.
     fn gap_of_slots(&self) -> Option<Gap> {
         let stays = |node| self.layout.id(node).is_some_and(|id| self.stays(id));
-        let is_exposed = |slot: &&Slot| slot.spare(stays) < Some(1) && !self.is_lost(slot);
+        let is_exposed = |slot: &&Slot| matches!(slot.spare(stays), None | Some(0)) && !self.is_lost(slot);
         let exposed: Vec<&Slot> = self.layout.slots.iter().filter(is_exposed).collect();
-        if exposed.is_empty() {
-            return None;
-        }
         // The planner begins only a few moves for each node. So if all moves are stuck, the other slots are stuck too.
         let moving = || self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_lost(slot));
-        let full_receivers = |slot: &Slot| self.ids(slot.newcomers()).into_iter().filter(|id| self.is_full(*id));
-        let full: BTreeSet<Uuid> = moving().flat_map(full_receivers).collect();
-        if !full.is_empty() && moving().all(|slot| full_receivers(slot).next().is_some()) {
-            return Some(Gap::FullDisks(full));
+        let is_stuck = |slot: &Slot| self.ids(slot.newcomers()).into_iter().any(|id| self.is_full(id));
+        if exposed.is_empty() || moving().next().is_some() && moving().all(is_stuck) {
+            return None;
         }
         let gone = self.ids(exposed.iter().flat_map(|slot| slot.holders()).filter(|node| !stays(*node)));
         Some(if gone.is_empty() { Gap::Copies(exposed.len()) } else { Gap::Slots(gone, exposed.len()) })

@@ -115,9 +115,12 @@ impl Controller {
         let voters = self.cluster.voters();
         let leader = self.cluster.leadership.borrow().leader.or(self.last_leader);
         let deposed = self.last_leader.filter(|_| priority(self.last_leader) > priority(leader));
+        // A healthy node can lose its vote, too, for example to balance the zones.
+        let is_alive = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive);
+        let demoted = self.last_voters.difference(&voters).filter(|id| !is_alive(id) || self.absent.0.contains_key(id));
         // A node that catches up sees the changes of the past.
         if self.reads.has_caught_up() {
-            for id in self.last_voters.difference(&voters).chain(&deposed) {
+            for id in demoted.chain(&deposed) {
                 self.probations.note_loss(*id, Instant::now());
             }
         }
@@ -245,7 +248,7 @@ fn describe(change: &MembershipChange, roster: &Roster) -> String {
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
         MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
-        MembershipChange::HandOver(to) => format!("{} leads, because its priority is higher", roster.name(*to)),
+        MembershipChange::HandOver(to) => format!("{} leads, as the priorities require", roster.name(*to)),
     }
 }
 

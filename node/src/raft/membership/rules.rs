@@ -102,6 +102,11 @@ impl View {
         self.among(ids).filter(|(_, node)| node.life == Life::Alive).map(|(id, _)| *id).collect()
     }
 
+    /// Whether a node should lead instead of the leader.
+    fn prefers(&self, node: &Node) -> bool {
+        node.is_steady() && self.nodes.get(&self.leader).is_some_and(|leader| node.priority > leader.priority)
+    }
+
     fn among<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
         ids.iter().filter_map(|id| self.nodes.get_key_value(id))
     }
@@ -118,6 +123,11 @@ impl Node {
     /// Whether it should get a new role.
     fn is_healthy(&self) -> bool {
         self.life == Life::Alive && !self.is_full && self.caught_up_for >= Some(self.probation)
+    }
+
+    /// Whether it may lead.
+    fn is_steady(&self) -> bool {
+        self.eligible && self.is_healthy() && self.caught_up_for >= Some(STEADY)
     }
 }
 
@@ -164,14 +174,19 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
 
     let by_zone = live.iter().any(|(_, node)| !node.zone.is_empty()) && choose(&live, MIN_VOTERS, true).is_some();
     let fewest = if by_zone { MIN_VOTERS } else { view.wanted_voters.clamp(1, MIN_VOTERS) };
-    let most = view.wanted_voters.min(fit.len());
-    let chosen = (fewest..=most).rev().find_map(|seats| choose(&fit, seats, by_zone));
-    chosen.or_else(|| choose(&live, fewest, by_zone)).unwrap_or_else(|| {
-        let mut absent: Vec<Candidate<'_>> = view.among(&view.voters).collect();
-        absent.retain(|(_, node)| node.eligible && node.life != Life::Alive);
-        absent.sort_by_key(|(_, node)| node.absent_for());
-        live.into_iter().chain(absent).take(fewest).map(|(id, _)| *id).collect()
-    })
+    // A lone voter needs a second one to hand over.
+    let hands_over = fit.iter().any(|(_, node)| view.prefers(node));
+    let most = view.wanted_voters.max(1 + usize::from(hands_over)).min(fit.len());
+    if let Some(healthy) = (fewest..=most).rev().find_map(|seats| choose(&fit, seats, by_zone)) {
+        return healthy;
+    }
+    if let Some(alive) = choose(&live, fewest, by_zone) {
+        return alive;
+    }
+    let mut absent: Vec<Candidate<'_>> = view.among(&view.voters).collect();
+    absent.retain(|(_, node)| node.eligible && node.life != Life::Alive);
+    absent.sort_by_key(|(_, node)| node.absent_for());
+    live.into_iter().chain(absent).take(fewest).map(|(id, _)| *id).collect()
 }
 
 /// Gives the seats to the first candidates. `by_zone`: each zone gets less than half. `None`: seats would stay empty.
@@ -199,11 +214,13 @@ fn is_premature(view: &View, next: &BTreeSet<Uuid>) -> bool {
     let has_successor = !next.is_subset(&view.voters);
     let may_return = |node: &Node| match (node.life, has_successor) {
         (Life::Alive, _) | (Life::Stopped(_), true) => false,
+        // A vote never waits longer than the data does.
         (Life::Silent(time), true) => time < GRACE.min(view.replace_after),
         (Life::Silent(time) | Life::Stopped(time), false) => time < GRACE,
     };
     let voters = || view.among(&view.voters).map(|(_, node)| node);
-    voters().any(may_return) && voters().all(|node| node.eligible)
+    let is_removal = voters().any(|node| !node.eligible);
+    voters().any(may_return) && !is_removal
 }
 
 fn lost_learners(view: &View) -> Option<MembershipChange> {
@@ -213,11 +230,15 @@ fn lost_learners(view: &View) -> Option<MembershipChange> {
 }
 
 fn better_leader(view: &View) -> Option<MembershipChange> {
-    let leader = view.nodes.get(&view.leader)?;
-    let is_steady =
-        |(_, node): &Candidate<'_>| node.eligible && node.is_healthy() && node.caught_up_for >= Some(STEADY);
-    let (id, best) = view.among(&view.voters).filter(is_steady).max_by_key(|(_, node)| node.priority)?;
-    (best.priority > leader.priority).then_some(MembershipChange::HandOver(*id))
+    let steady_voters = || view.among(&view.voters).filter(|(id, node)| node.is_steady() && **id != view.leader);
+    let best = steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.prefers(node));
+    // A better learner may need the leader's own seat, because they share a zone. Only another leader can give it away.
+    let seats_better_learner = |leader: Uuid| {
+        let voters = best_voters(&View { leader, ..view.clone() });
+        view.among(&view.learners).any(|(id, node)| view.prefers(node) && voters.contains(id))
+    };
+    let deputy = || steady_voters().find(|(id, _)| seats_better_learner(**id) && !seats_better_learner(view.leader));
+    best.or_else(deputy).map(|(id, _)| MembershipChange::HandOver(*id))
 }
 
 /// How many more voters may fail before no majority is left.

@@ -63,7 +63,7 @@ impl View {
 
     /// Makes all changes that are due, and checks that each keeps the leader and a live majority.
     fn settled(mut self) -> Self {
-        for _ in 0..8 {
+        for _ in 0..12 {
             match next_change(&self) {
                 None => return self,
                 Some(MembershipChange::Finish) => self.joint = false,
@@ -170,6 +170,8 @@ fn zones_outrank_the_number_of_voters() {
 fn a_steady_node_of_higher_priority_leads() {
     let preferred = || cluster(5, 1).with(6, |node| node.priority = 1);
     assert_eq!(preferred().settled().leader, id(6));
+    assert_eq!(preferred().in_zones("abcaaa").settled().leader, id(6));
+    assert_voters(View { wanted_voters: 1, ..preferred() }, &[6]);
     assert_eq!(preferred().with(6, |node| node.caught_up_for = Some(STEADY / 2)).settled().leader, id(1));
     assert_eq!(preferred().with(6, |node| node.probation = 2 * LONG).settled().leader, id(1));
 }

@@ -72,8 +72,14 @@ impl Coordinator {
             .create(deadline)
             .await
             .map_err(|why| if doubt.is_some() { RingError::Unknown(why.to_string()) } else { why })?;
-        if let Some(change) = &mut request.change {
-            self.fit_to_version(change, deadline).await?;
+        // Older owners could not decode such a write.
+        let is_new = |change: &RingChange| change.metadata.expires.is_some() || matches!(change.seen, Seen::Only(_));
+        if request.change.as_ref().is_some_and(is_new)
+            && !self.shared.view.reaches(ClusterVersion::V3_6, deadline).await
+        {
+            return Err(RingError::NotReady(
+                "this write needs release 3.6 on all nodes; finish the upgrade".to_owned(),
+            ));
         }
         let another_attempt = || (world::random() as u32).max(1);
         let mut this_try = Try { attempt: doubt.map_or(0, |_| another_attempt()), version: 0 };
@@ -124,21 +130,6 @@ impl Coordinator {
             }
             sleep(RETRY_DELAY).await;
         }
-    }
-
-    /// Keeps the features of release 3.6 from owners that cannot decode them.
-    async fn fit_to_version(&self, change: &mut RingChange, deadline: Instant) -> Result<(), RingError> {
-        let expires = change.metadata.expires.is_some();
-        let needs_version = expires || matches!(change.seen, Seen::Only(_));
-        if !needs_version || self.shared.view.reaches(ClusterVersion::V3_6, deadline).await {
-            return Ok(());
-        }
-        if expires {
-            return Err(RingError::NotReady("`ttl` needs release 3.6 on all nodes; finish the upgrade".to_owned()));
-        }
-        // The write leaves one more sibling, but loses none.
-        change.seen = Seen::nothing();
-        Ok(())
     }
 
     async fn ask_owner(&self, owner: Uuid, mut request: RingRequest, this_try: Try) -> Result<Found, RingError> {

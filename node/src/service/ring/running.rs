@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Output, Recall, Record, Reply};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Slot};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -209,7 +209,12 @@ impl Running {
         let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
         let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
         let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
-        match may_store.then(|| self.store.merge(self.key.clone(), record)) {
+        // A read finds its majority without this copy while all owners are up.
+        let lacks_an_owner =
+            |slot: &Slot| slot.readers().iter().any(|node| self.shared.live_id(&layout, *node).is_none());
+        let is_needed = self.attempt.is_some() || slot.is_some_and(lacks_an_owner);
+        let merge = if is_needed { RingStore::merge_needed } else { RingStore::merge };
+        match may_store.then(|| merge(&self.store, self.key.clone(), record)) {
             Some(Ok(merging)) => {
                 self.storing = Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::Later }));
             }

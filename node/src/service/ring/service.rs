@@ -10,7 +10,7 @@ use muster_api::ring::Repair;
 use muster_cluster::world;
 use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
-use muster_ring_core::{Layout, Member, NodeNumber, Record};
+use muster_ring_core::{Layout, Member, NodeNumber, Record, Version};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -29,6 +29,7 @@ use super::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
 use crate::members::context::Context;
 use crate::members::roster::Roster;
+use crate::model::ClusterVersion;
 use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
@@ -111,6 +112,12 @@ impl Ring {
     /// Reads or writes a key, see [`Coordinator::request`].
     pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
         self.coordinator.request(request).await
+    }
+
+    /// The context for a client that knows these versions. Until all nodes run release 3.6, it covers all versions,
+    /// because older nodes understand no other context.
+    pub(crate) fn context(&self, found: &Found, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
+        found.record.context(key, |version| knows(version) || self.shared.view.version() < ClusterVersion::V3_6)
     }
 
     /// Lists keys, see [`list::list`].

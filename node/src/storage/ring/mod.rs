@@ -283,8 +283,22 @@ impl RingStore {
     /// Merges a record into that of a key. [`Self::latest`] knows it when this returns.
     ///
     /// # Errors
-    /// When the disk fails, or is too slow. Nothing has changed then.
+    /// When the disk fails, is full, or is too slow. Nothing has changed then.
     pub fn merge(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
+        let mut waiting = self.shared.waiting.lock();
+        let own = self.shared.latest(&waiting, &key)?;
+        self.shared.check_space(&own, record)?;
+        self.add(&mut waiting, key, own, record)
+    }
+
+    /// Like [`Self::merge`], for a request that would fail otherwise. It may use a part of a full disk's reserve.
+    ///
+    /// # Errors
+    /// The errors of [`Self::merge`].
+    pub fn merge_needed(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
+        if !self.shared.has_reserve() {
+            return self.merge(key, record);
+        }
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;
         self.add(&mut waiting, key, own, record)
@@ -301,12 +315,12 @@ impl RingStore {
         if recall != Recall::New || !record.vector().covers_all(own.vector()) {
             return Ok(Offer::Refused(own, recall));
         }
+        self.shared.check_space(&own, record)?;
         self.add(&mut waiting, key, own, record).map(Offer::Taken)
     }
 
     /// Merges a record into the latest one, and adds the result to the batch.
     fn add(&self, waiting: &mut Waiting, key: RingKey, own: Record, record: &Record) -> Result<Merging, StateError> {
-        self.shared.check_space(&own, record)?;
         let merging = self.change(waiting, key, own, |own| own.merge(record))?;
         waiting.recent.note(record, self.shared.recalls_since.elapsed());
         Ok(merging)

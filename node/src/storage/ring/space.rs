@@ -81,6 +81,12 @@ impl StoreShared {
         if is_refused { Err(StateError("its disk is full".to_owned())) } else { Ok(()) }
     }
 
+    /// Whether three quarters of the reserve are free. Deletes need half of it.
+    pub(super) fn has_reserve(&self) -> bool {
+        let disk = self.log.monitor();
+        disk.state().free_bytes >= disk.reserve() / 4 * 3
+    }
+
     pub(super) fn reserve_merge(&self) {
         let merge = self.generation.engine().map_or(0, Engine::merge_bytes);
         self.log.monitor().update(|measured| measured.needs(DiskUser::Ring).merge = merge);
