@@ -131,7 +131,7 @@ async fn add_users(cluster: &mut Cluster, through: usize) {
 
 async fn has_new_version(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now > 0);
+        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 2);
         eventually("the cluster version is raised", SOON, raised).await;
     }
 }
@@ -222,21 +222,15 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
-async fn the_previous_release_joins_a_new_cluster() {
-    let mut cluster = Plan::new(1).args(&PATIENT).start().await;
-    cluster.http.put(cluster.nodes[0].url("/kv/kept"), "").ok().await;
-    for _ in 0..2 {
-        let late = cluster.add(&[]);
-        cluster.nodes[late].process.run_as(old("muster-node"));
-        cluster.nodes[late].start().await;
-    }
-    cluster.settled().await;
-    leads(&mut cluster, 1).await;
-    // Release 3.4 creates the ring and the first user only if the metadata of all nodes has their flags.
-    cluster.http.put(cluster.nodes[1].url("/d/first"), "").ok().await;
-    add_users(&mut cluster, 1).await;
-    assert!(cluster.same_everywhere("").await.contains_key("kept"));
-    serves(&cluster, "mixed").await;
+async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
+    let mut cluster = Plan::new(2).args(&PATIENT).start().await;
+    has_new_version(&cluster).await;
+    let late = cluster.add(&[]);
+    cluster.nodes[late].process.run_as(old("muster-node"));
+    cluster.nodes[late].spawn();
+    assert!(!cluster.nodes[late].process.wait(SOON).await.success());
+    assert!(cluster.nodes[late].process.has_logged("needs a newer release"));
+    assert_eq!(cluster.status(0).await.voters.len(), 2);
 }
 
 /// A member of gossip with the metadata of release 3.3 plays the old node, so this test needs no old binaries.
@@ -279,6 +273,7 @@ async fn a_node_can_go_back_with_its_data_dir() {
     let mut histories = Vec::from(replaced(&mut cluster, node, binaries::program("muster-node"), "up").await);
     leads(&mut cluster, node).await;
     serves(&cluster, "new").await;
+    cluster.http.put(cluster.nodes[node].url("/d/session?ttl=1m"), "").expect(503).await;
     histories.extend(replaced(&mut cluster, node, old("muster-node"), "down").await);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));

@@ -162,8 +162,9 @@ impl Controller {
             if !is_alive {
                 self.probations.note_absence(id, now);
             }
-            // A departing node only hands off its data of the ring, and gets no new role.
-            let keeps_up = answers && lag(id).is_some_and(|lag| lag <= CAUGHT_UP) && !cluster.is_departing(id);
+            // A departing node only hands off its data. An older release stops once it applies the cluster version.
+            let stays = !cluster.is_departing(id) && card.version >= cluster.version();
+            let keeps_up = answers && lag(id).is_some_and(|lag| lag <= CAUGHT_UP) && stays;
             // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
             let removed =
                 if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };

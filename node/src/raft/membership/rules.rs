@@ -168,7 +168,7 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
     // A removed leader hands over first.
     live.retain(|(id, node)| **id == view.leader || node.eligible && node.life == Life::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
-        Reverse((*id == view.leader, is_fit(candidate), node.priority, view.voters.contains(id)))
+        Reverse((*id == view.leader, is_fit(candidate), view.prefers(node), node.priority, view.voters.contains(id)))
     });
     let fit: Vec<Candidate<'_>> = live.iter().copied().filter(is_fit).collect();
 
