@@ -133,7 +133,7 @@ impl Mover {
         let store = self.shared.replica.store().await?;
         let mut after = None;
         loop {
-            let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot)? };
+            let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot).await? };
             let Ok(RingAnswer::Page { records, more }) = self.shared.calls.call(owner, call, PAGE_TIMEOUT).await else {
                 return Ok(false);
             };
@@ -175,7 +175,7 @@ impl Mover {
         if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
             return Ok(RingAnswer::Later);
         }
-        if slot_digest(&store, &layout, slot)? == digest {
+        if slot_digest(&store, &layout, slot).await? == digest {
             return Ok(RingAnswer::Page { records: Vec::new(), more: false });
         }
         if after.is_none() {
@@ -197,7 +197,7 @@ impl Mover {
         let store = self.shared.replica.store().await?;
         for range in layout.ranges(at) {
             // 0: there are no records.
-            while store.digest(range)? != 0 {
+            while store.digest(range).await? != 0 {
                 // The next owners would get the records twice.
                 if slot.next.is_some() {
                     return Ok(false);
@@ -260,6 +260,7 @@ async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) ->
 }
 
 /// The digest of all records of a slot; 0: there are none.
-fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
-    layout.ranges(slot).try_fold(0, |all, range| Ok(all ^ store.digest(range)?))
+async fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
+    let digests = store.digests(layout.ranges(slot).collect()).await?;
+    Ok(digests.into_iter().fold(0, |all, digest| all ^ digest))
 }

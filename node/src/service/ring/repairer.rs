@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use muster_cluster::world::{self, spawn_blocking};
+use muster_cluster::world;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
 use tokio::time::sleep;
@@ -97,7 +97,7 @@ impl Repairer {
         #[cfg(simulated)]
         store.forget_deletes(super::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
         // After a start, this counts the records.
-        digests(&store, (0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
+        store.digests((0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
         let began = self.shared.replica.actors.timestamp(&layout);
         self.shared.replica.actors.finish_writes().await;
         sleep(ARRIVAL_DELAY).await;
@@ -184,7 +184,7 @@ impl Repairer {
             return Ok(RingAnswer::Later);
         };
         let store = self.shared.replica.store().await?;
-        let own = digests(&store, common(&layout, me, node)).await?;
+        let own = store.digests(common(&layout, me, node)).await?;
         Ok(RingAnswer::Digests((digest_of(&own) != digest).then_some(own)))
     }
 
@@ -194,7 +194,7 @@ impl Repairer {
         let store = self.shared.replica.store().await?;
         let range = self.shared.layout().range(range);
         let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
-        let versions = match store.digest(range)? == digest {
+        let versions = match store.digest(range).await? == digest {
             true => None,
             false => Some(store.versions(range).await?.into_iter().map(named).collect()),
         };
@@ -241,7 +241,7 @@ impl Comparison<'_> {
     /// Returns whether both nodes now have everything that either of them had when the round began.
     async fn run(&self) -> Result<bool, StateError> {
         let ranges = common(self.layout, self.me, self.peer);
-        let own = digests(self.store, ranges.clone()).await?;
+        let own = self.store.digests(ranges.clone()).await?;
         let compare = RingCall::Compare { version: self.layout.version, node: self.me, digest: digest_of(&own) };
         let theirs = match self.shared.calls.call(self.id, compare, CALL_TIMEOUT).await {
             Ok(RingAnswer::Digests(Some(theirs))) => theirs,
@@ -252,7 +252,7 @@ impl Comparison<'_> {
         let mut received = 0;
         let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
         for (range, _) in differing {
-            let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range)? };
+            let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range).await? };
             let theirs = match self.shared.calls.call(self.id, versions, CALL_TIMEOUT).await.ok() {
                 Some(RingAnswer::Versions(Some(theirs))) => theirs,
                 Some(RingAnswer::Versions(None)) => continue,
@@ -332,11 +332,4 @@ fn common(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange>
 
 fn digest_of(digests: &[u64]) -> u64 {
     xxh3_64(&digests.iter().flat_map(|digest| digest.to_le_bytes()).collect::<Vec<u8>>())
-}
-
-/// The digest of each range. After a start, this reads all their records, which can take seconds.
-async fn digests(store: &Arc<RingStore>, ranges: Vec<HashRange>) -> Result<Vec<u64>, StateError> {
-    let store = store.clone();
-    let read = move || ranges.into_iter().map(|range| store.digest(range)).collect::<Result<Vec<u64>, StateError>>();
-    spawn_blocking(read).await.map_err(|error| StateError(error.to_string()))?
 }

@@ -107,6 +107,7 @@ impl SimulatedRing {
         let key = self.0.shared.layouts.ring_key(key.as_bytes());
         let layout = self.layout();
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
+        store.digest(range).await.map_err(|error| error.0)?;
         let lose =
             |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
         store.versions(range).await.and_then(lose).map_err(|error| error.0)

@@ -393,15 +393,14 @@ impl RingStore {
         merging.await
     }
 
-    /// Removes records that were handed off, except those with pending merges. Does nothing if their range no longer has
-    /// this digest. A crash may bring them back until [`Self::keep_removals`] has returned.
+    /// Removes records that were handed off, except those with pending merges. Does nothing unless [`Self::digest`]
+    /// has read their range, and it still has this digest. A crash may bring them back until
+    /// [`Self::keep_removals`] has returned.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn remove(&self, range: HashRange, digest: u64, mut records: Versions) -> Result<(), StateError> {
         let engine = self.shared.generation.engine()?;
-        // Reads the range if its digest is not known yet.
-        self.digest(range)?;
         let mut waiting = self.shared.waiting.lock();
         if waiting.sum(range).known_digest() != Some(digest) {
             return Ok(());

@@ -5,7 +5,6 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use muster_ring_core::{HashRange, Record};
-use parking_lot::MutexGuard;
 
 use super::rows::{LISTED, Listing, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
@@ -146,22 +145,36 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn digest(&self, range: HashRange) -> Result<u64, StateError> {
+    pub async fn digest(&self, range: HashRange) -> Result<u64, StateError> {
+        let (earlier, discards, frozen) = {
+            let mut waiting = self.shared.waiting.lock();
+            let earlier = waiting.sum(range);
+            if let Some(digest) = earlier.known_digest() {
+                return Ok(digest);
+            }
+            (earlier, waiting.discards, self.shared.freeze(&waiting, range)?)
+        };
+        let shared = self.shared.clone();
+        let versions = self.scanner.run(move || shared.versions(frozen)).await?;
         let mut waiting = self.shared.waiting.lock();
-        let earlier = waiting.sum(range);
-        if let Some(digest) = earlier.known_digest() {
-            return Ok(digest);
-        }
-        let discards = waiting.discards;
-        let frozen = self.shared.freeze(&waiting, range)?;
-        // Requests need the lock, and must not wait for the disk.
-        let versions = MutexGuard::unlocked(&mut waiting, || self.shared.versions(frozen))?;
         if waiting.discards == discards
             && let Some(sum) = waiting.digests.get_mut(range.number)
         {
             sum.complete(earlier, &versions);
         }
         Ok(range_digest(&versions))
+    }
+
+    /// The digest of each range. After a start, this reads all their records, which can take seconds.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn digests(&self, ranges: Vec<HashRange>) -> Result<Vec<u64>, StateError> {
+        let mut digests = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            digests.push(self.digest(range).await?);
+        }
+        Ok(digests)
     }
 
     /// The number of records; `None` until the digests of all ranges are known.

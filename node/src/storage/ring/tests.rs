@@ -142,21 +142,21 @@ async fn merged_records_survive_a_restart() {
     let (rest, more) = store.page((10 << 56, Some(20 << 56)), Some(&page[3].0), 1).await.unwrap();
     assert_eq!((rest, more), (page[4..5].to_vec(), true));
     let ranges = |count| (0..count).map(move |number| HashRange { number, count });
-    let digests = |store: &RingStore| ranges(4096).map(|range| store.digest(range).unwrap()).collect::<Vec<_>>();
-    let before = digests(&store);
-    let halves = ranges(8192).map(|range| store.digest(range).unwrap()).collect::<Vec<_>>();
+    let digests = async |store: &RingStore| store.digests(ranges(4096).collect()).await.unwrap();
+    let before = digests(&store).await;
+    let halves = store.digests(ranges(8192).collect()).await.unwrap();
     assert_eq!(halves.chunks(2).map(|halves| halves[0] ^ halves[1]).collect::<Vec<_>>(), before);
     store.merge(keys[60].clone(), &record(3, "green")).unwrap().await.unwrap();
-    assert_ne!(digests(&store), before);
+    assert_ne!(digests(&store).await, before);
     let handed_off =
         join_all(ranges(4096).take(800).map(async |range| (range, store.versions(range).await.unwrap()))).await;
     store.merge(keys[20].clone(), &record(4, "white")).unwrap().await.unwrap();
     for (range, records) in handed_off {
         store.remove(range, range_digest(&records), records).unwrap();
     }
-    let kept = (digests(&store), store.records());
+    let kept = (digests(&store).await, store.records());
     store.shared.waiting.lock().digests.fill(Default::default());
-    assert_eq!((digests(&store), store.records()), kept, "kept up to date, and computed anew");
+    assert_eq!((digests(&store).await, store.records()), kept, "kept up to date, and computed anew");
     assert_eq!(store.records(), Some(51));
     assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "one has changed meanwhile");
     store.keep_removals().await.unwrap();
