@@ -99,6 +99,24 @@ impl Generation {
         Ok(is_worthwhile(&self.levels()?, replaced, is_full))
     }
 
+    /// Whether the live rows take at most half of `free`. A merge writes little else, however large its tables are.
+    fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
+        let snapshot = self.engine()?.snapshot();
+        // A merge keeps the rows whose deletes are still in memory.
+        if !self.engine()?.is_flushed() {
+            return Ok(false);
+        }
+        let mut bytes = 0;
+        for row in snapshot.range(&[][..]..&[u8::MAX][..]) {
+            let (key, value) = row?;
+            bytes += (key.len() + value.len()) as u64;
+            if bytes > free / 2 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Merges each level into the next one. Stops before a merge that needs more than `free` bytes, and returns false
     /// then. Blocks.
     pub(super) fn collect_garbage(&self, free: u64) -> Result<bool, StateError> {
@@ -106,7 +124,7 @@ impl Generation {
         for (from, to) in merges(&self.levels()?) {
             let merged = self.levels()?.into_iter().filter(|level| [from, to].contains(&level.number));
             let bytes: u64 = merged.map(|level| level.bytes).sum();
-            if bytes > free.min(MERGE) {
+            if bytes > MERGE || bytes > free && !self.live_rows_fit(free)? {
                 return Ok(false);
             }
             engine.merge(Arc::new(PullDown(from, to)))?;
