@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use crate::memory;
 use crate::model::{ReadError, Versioned};
 use crate::storage::state::State;
 
@@ -49,7 +50,7 @@ pub(crate) struct DiskReads<S: OnDisk = State> {
 
 impl<S: OnDisk> DiskReads<S> {
     pub(crate) fn new(state: Arc<S>) -> Arc<Self> {
-        let threads = || Arc::new(Semaphore::new(THREADS));
+        let threads = || Arc::new(Semaphore::new(memory::fit(THREADS).max(2)));
         Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
     }
 

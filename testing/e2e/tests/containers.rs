@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_client::{Client, Error};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::figures::figure;
@@ -220,5 +221,11 @@ async fn nodes_fit_into_128_mib() {
         site.add(&["--memory", "128m", "--memory-swap", "128m"]).await;
     }
     site.muster(&["bench", "--value-size", "8KiB", "--keys", "30000", "--connections", "16"]).await;
+    let ring = site.client().ring();
+    for _ in 0..8 {
+        ring.put("siblings", vec![7; 1_000_000]).context("none").await.unwrap();
+    }
+    // Some reads may time out.
+    assert!(join_all((0..48).map(|_| ring.get("siblings").into_future())).await.iter().any(Result::is_ok));
     site.muster(&["wait", "safe-to-stop"]).await;
 }

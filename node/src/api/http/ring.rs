@@ -75,8 +75,10 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
             let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context.clone()) };
             answer::counted(response, request, &app.outgoing)?
         }
-        [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, ..] => {
-            let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), value.clone())?);
+        [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, siblings @ ..] => {
+            // The values share one buffer, which an unread response would keep.
+            let value = if siblings.is_empty() { value.clone() } else { Bytes::copy_from_slice(value) };
+            let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), value)?);
             value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
             response
         }

@@ -10,6 +10,7 @@ use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
 use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Seen, Write};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -20,6 +21,7 @@ use super::planner::Planner;
 use super::running::{Prepared, Running};
 use super::shared::RingShared;
 use super::wire::{Found, RingAnswer, RingCall, RingChange, RingError, RingRequest, Try};
+use crate::memory;
 use crate::model::ClusterVersion;
 use crate::peers::rpc::RpcError;
 
@@ -27,6 +29,9 @@ use crate::peers::rpc::RpcError;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long an owner has for a request before another one is asked: a quarter of the time-out, but at least this.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// 64 MiB of records that running requests have read from the disk. Each has its own copy of a record that is too large
+/// for the cache.
+const RECORD_BUDGET: usize = 64 << 20;
 
 /// Handles the requests of this node's clients, and those that other nodes forward.
 pub(super) struct Coordinator {
@@ -36,6 +41,8 @@ pub(super) struct Coordinator {
     /// Tells the repairer about writes that an owner has missed.
     hints: Arc<Hints>,
     metrics: Arc<RingMetrics>,
+    /// The bytes of [`RECORD_BUDGET`]. A request without room waits.
+    records: Semaphore,
     /// Runs the tasks that wait for late replies, so that these wake no HTTP thread.
     runtime: Handle,
 }
@@ -47,7 +54,14 @@ impl Coordinator {
         hints: Arc<Hints>,
         metrics: Arc<RingMetrics>,
     ) -> Self {
-        Self { shared, planner, hints, metrics, runtime: Handle::current() }
+        Self {
+            shared,
+            planner,
+            hints,
+            metrics,
+            records: Semaphore::new(memory::fit(RECORD_BUDGET)),
+            runtime: Handle::current(),
+        }
     }
 
     /// Reads or writes a key. The first request of a cluster creates the ring.
@@ -183,7 +197,10 @@ impl Coordinator {
         let store = store.map_err(|error| RingError::Storage(error.0))?;
         let key = self.shared.layouts.ring_key(&key);
         let loaded = timeout_at(deadline, store.load(&key)).await.map_err(|_| late("reading the key from the disk"))?;
-        loaded.map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
+        let bytes = loaded
+            .map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
+        let room = self.records.acquire_many(bytes.min(memory::fit(RECORD_BUDGET)) as u32);
+        let _room = timeout_at(deadline, room).await.map_err(|_| late("other requests for large records"))?;
         // One write of a key at a time. Otherwise the second could cover the first, which it does not know.
         let writing = match &change {
             Some(_) => Some(

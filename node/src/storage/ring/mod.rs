@@ -234,12 +234,13 @@ impl RingStore {
 
     /// Has a thread read the record of a key into the caches. Call this before the methods that read or merge the key.
     /// Otherwise they wait for the disk on the caller's thread, and under a lock that all requests need.
+    /// Returns the bytes that it has read; 0: the record was in memory.
     ///
     /// # Errors
     /// When the disk fails or hangs.
-    pub async fn load(&self, key: &RingKey) -> Result<(), StateError> {
+    pub async fn load(&self, key: &RingKey) -> Result<usize, StateError> {
         if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_tables(&key.0) {
-            return Ok(());
+            return Ok(0);
         }
         // The box keeps the future of each request small.
         Box::pin(self.reads.get(&key.0, Instant::now() + READ_TIMEOUT)).await.map_err(failed)
@@ -432,11 +433,10 @@ impl RingStore {
 }
 
 impl OnDisk for StoreShared {
-    type Found = ();
+    type Found = usize;
 
-    fn read_key(&self, key: &[u8]) -> Result<(), ReadError> {
-        self.row(key)?;
-        Ok(())
+    fn read_key(&self, key: &[u8]) -> Result<usize, ReadError> {
+        Ok(self.row(key)?.map_or(0, |row| row.len()))
     }
 }
 
