@@ -56,6 +56,8 @@ services:
     <<: *node
     deploy:
       replicas: 0
+    # `stop` and `down` end these nodes first, while the others can still take their data.
+    depends_on: [n1, n2, n3]
     environment:
       <<: *environment
       MUSTER_LEAVE_ON_STOP: "true"

@@ -36,7 +36,7 @@ pub(crate) struct Connect {
     cluster: String,
 
     /// How long the command may take, such as 500ms or 1m. The default covers two elections and a slow disk [default:
-    /// 10s; for `wait`: 30s]
+    /// 10s; for `wait`: 30s or more]
     #[arg(long, global = true, value_name = "DURATION", env = "MUSTER_TIMEOUT")]
     timeout: Option<Span>,
 

@@ -14,7 +14,7 @@ use muster_client::{Client, Error};
 use uuid::Uuid;
 
 /// 2 s for each node. It answers from memory, so a node that takes longer is in trouble.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each round asks the members that the nodes of the round before have named. Normally the second finds all.
 const ROUNDS: usize = 3;
 /// At most 256 addresses are asked.

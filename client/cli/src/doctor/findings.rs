@@ -299,7 +299,7 @@ impl Report {
                 self.add(
                     Level::Critical,
                     what,
-                    "Free some space. Writes then resume by themselves; reads continue meanwhile.",
+                    "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.",
                 );
             } else if disk.free_bytes > 0 && disk.free_bytes < LITTLE_SPACE {
                 let what = format!("the disk of {name} has only {} MiB left", disk.free_bytes >> 20);
@@ -524,6 +524,9 @@ impl Report {
     fn readiness(&mut self, evidence: &Evidence) {
         for node in &evidence.nodes {
             let Some(health) = node.health.as_ref().filter(|health| !health.ok) else { continue };
+            if node.status.as_ref().is_ok_and(|status| status.cluster_id.is_none()) {
+                continue; // `identity` says what it waits for.
+            }
             let name = node.status.as_ref().map_or(node.address.clone(), |status| status.name.clone());
             // `leadership` has reported the old copies.
             let is_news = |check: &Check| !check.ok && !check.message.contains(OLD_COPY);
@@ -550,6 +553,10 @@ impl Report {
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
             let name = self.name(learner.id);
             match (learner.snapshot_percent, learner.lag) {
+                _ if matches!(learner.state, None | Some(MemberState::Failed | MemberState::Left)) => {
+                    let what = format!("the learner {name} ({}) is down", short(learner.id));
+                    self.add(Level::Note, what, "The cluster drops it after `replace-after`, until it returns.");
+                }
                 (Some(percent), _) => self.add(Level::Note, format!("{name} receives a snapshot: {percent} %"), ""),
                 (None, Some(lag)) if lag > 0 => {
                     self.add(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");

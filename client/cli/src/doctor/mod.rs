@@ -54,6 +54,10 @@ impl Doctor {
         let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster))).await;
         let registered = registries.iter().filter_map(|view| view.answer.as_ref().ok()).flat_map(|view| &view.nodes);
         let registered: Vec<String> = registered.filter(|_| client.discovers()).map(|node| node.http.clone()).collect();
+        if !registered.is_empty() {
+            // This call makes the client look for a published port.
+            let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
+        }
         let evidence = Evidence { cluster: cluster.to_owned(), nodes: survey(client, registered).await, registries };
         let findings = diagnose(&evidence);
         show(&evidence, &findings, format)?;

@@ -77,7 +77,8 @@ impl Picture {
                 let records: Vec<String> = self.records.iter().map(|url| format!("'{url}?cluster_id={id}'")).collect();
                 format!(
                     "the registries know cluster {id}, but no running member that could let this node in. Start its \
-                     nodes. If they are gone for good, start over with an empty cluster: curl -X DELETE {}",
+                     nodes. If they are gone for good, start over with an empty cluster: curl -X DELETE {} \
+                     (outside Docker, use the published address of the registry)",
                     records.join(" ")
                 )
             }
