@@ -95,7 +95,8 @@ async fn a_node_leaves_on_sigterm_or_stays_a_member() {
     cluster.nodes[3].process.send_terminate();
     eventually("slots move", SOON, async || (ring.layout().await.ok()?.moving > 0).then_some(())).await;
     assert!(cluster.nodes[3].stop().await.success(), "the second signal interrupts");
-    assert!(cluster.nodes[2].stop().await.success());
+    cluster.nodes[0].kill();
+    assert!(cluster.nodes[2].process.terminate(LATER).await.success());
     assert!(cluster.nodes[2].process.has_logged("has not left its cluster"), "it would take the last majority");
     cluster.start_all().await;
     assert_eq!(cluster.nodes[3].id(&cluster.http).await, first);
