@@ -9,7 +9,7 @@
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
 //! - [`flags`]: the flags.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
-//! - `memory`: fits caches and budgets to the memory limit.
+//! - [`memory`]: fits caches and budgets to the memory limit.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 
 mod api;
@@ -17,7 +17,7 @@ pub mod flags;
 #[cfg(test)]
 mod fuzz;
 pub mod members;
-mod memory;
+pub mod memory;
 pub mod model;
 pub mod peers;
 pub mod raft;

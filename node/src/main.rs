@@ -3,12 +3,14 @@
 //! Exit status: 0 after an orderly stop, 2 for a usage error, 1 for any other error, with one line that says what to
 //! do.
 
+use std::env;
 use std::fmt::Display;
 use std::io::Write;
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 
 use clap::CommandFactory;
-use log::error;
+use log::{error, warn};
 use muster_node::flags::{Flags, NodeCommand};
 
 /// The C library's allocator keeps freed memory of short bursts and contends between worker threads.
@@ -28,6 +30,9 @@ fn main() -> ExitCode {
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info);
+    if muster_node::memory::limit().is_some() {
+        return_freed_memory_at_once();
+    }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
         Some(NodeCommand::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
@@ -48,6 +53,20 @@ fn exit(result: Result<(), impl Display>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// mimalloc normally keeps freed pages for a while, which doubles the heap under load. Without unsafe code, only a
+/// variable changes that, and mimalloc reads it before `main`. So the process executes its program again.
+fn return_freed_memory_at_once() {
+    const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
+    if env::var_os(PURGE_DELAY).is_some() {
+        return;
+    }
+    let error = match env::current_exe() {
+        Ok(program) => Command::new(program).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec(),
+        Err(error) => error,
+    };
+    warn!("this node cannot restart itself: {error}; set {PURGE_DELAY}=0, or it may exceed its memory limit");
 }
 
 /// Turns huge pages off, if the system allows it. With them, each thread's stack would take 2 MiB of memory, and the

@@ -11,7 +11,7 @@ const AMPLE: u64 = 1 << 30;
 pub(crate) const MIN: u64 = 128 << 20;
 
 /// The limit of this process's cgroup in bytes, if it is low enough to matter.
-pub(crate) fn limit() -> Option<u64> {
+pub fn limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
         lowest_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < AMPLE)
