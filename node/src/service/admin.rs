@@ -456,23 +456,27 @@ impl Admin {
         let StorageStatus { failed, disk, .. } = self.storage.status();
         let free = disk.free_bytes >> 20;
         let needed = disk.needed_bytes >> 20;
-        let message = match (failed, disk.stalled(), disk.space) {
-            (Some(why), ..) => format!("{why}; restart the node once the disk works"),
-            (None, Some(since), _) => format!(
+        let full = format!("the disk is full: {free} MiB are free, {needed} MiB are needed");
+        match (failed, disk.stalled(), disk.space) {
+            (Some(why), ..) => Check::failed(format!("{why}; restart the node once the disk works")),
+            (None, Some(since), _) => Check::failed(format!(
                 "the disk has not answered for {} s; this node neither leads nor acknowledges writes until it does",
                 since.as_secs()
-            ),
-            (None, None, DiskSpace::Low) => format!(
-                "the disk is full: {free} MiB are free, {needed} MiB are needed; this node serves reads and deletes, \
-                 and takes new values once there is space"
-            ),
-            (None, None, DiskSpace::Critical) => format!(
-                "the disk is full: {free} MiB are free, {needed} MiB are needed; this node serves reads, and takes \
-                 writes once there is space"
-            ),
-            (None, None, DiskSpace::Ok) => return Check { ok: true, message: format!("{free} MiB are free") },
-        };
-        Check { ok: false, message }
+            )),
+            (None, None, DiskSpace::Critical) => {
+                Check::failed(format!("{full}; this node serves reads, and takes writes once there is space"))
+            }
+            // All replicas fill up together. Load balancers must still pass on the deletes that free the space.
+            (None, None, DiskSpace::Low) => Check::passed(format!(
+                "{full}; this node serves reads and deletes, and takes new values once there is space"
+            )),
+            (None, None, DiskSpace::Ok) => Check::passed(format!("{free} MiB are free")),
+        }
+    }
+
+    /// Whether this node refuses new values for lack of space.
+    pub(crate) fn is_full(&self) -> bool {
+        self.storage.disk().borrow().is_full()
     }
 
     /// The checks of `/readyz`.

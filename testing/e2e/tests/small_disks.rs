@@ -97,6 +97,8 @@ async fn fill_and_empty(space: &str, other_space: &str) {
     figure("values of 1 MB that a disk of 256 MB takes", &taken.to_string());
     assert!(taken >= 30, "{taken}");
     assert!(refusal.contains("MiB are free") && refusal.contains("MiB are needed"), "{refusal}");
+    let ready = cluster.http.get(cluster.nodes[0].url("/readyz")).send().await.unwrap();
+    assert_eq!(ready.status, 200, "a load balancer must pass on deletes: {}", ready.text());
     assert!(cluster.nodes[0].stop().await.success());
     cluster.nodes[0].start().await;
     eventually("it leads again", SOON, async || (delete(&cluster, "kv/none").await == 200).then_some(())).await;

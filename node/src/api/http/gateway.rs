@@ -8,6 +8,7 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use muster_api::health::Check;
 use muster_etcd_wire::{Code, Method, Status, grpc};
 use muster_listener::Outgoing;
 use serde::Serialize;
@@ -66,8 +67,12 @@ pub(super) async fn version(request: &HttpRequest) -> Result<HttpResponse, ApiEr
 ))]
 pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let has = |parameter| request.query_string().split('&').any(|given| given == parameter);
-    let counts = |name: &str| !(name == "disk" && has("exclude=NOSPACE") || name != "disk" && has("serializable=true"));
-    match app.admin.health_checks().into_iter().find(|(name, check)| !check.ok && counts(name)) {
+    let fails = |(name, check): &(String, Check)| match name.as_str() {
+        // As in etcd, a full disk fails `/health`, but not `/readyz`.
+        "disk" => (!check.ok || app.admin.is_full()) && !has("exclude=NOSPACE"),
+        _ => !check.ok && !has("serializable=true"),
+    };
+    match app.admin.health_checks().into_iter().find(fails) {
         None => Ok(answer::ok(&EtcdHealth { health: "true", reason: String::new() })),
         Some((_, check)) => {
             Ok(answer::json(StatusCode::SERVICE_UNAVAILABLE, &EtcdHealth { health: "false", reason: check.message }))
