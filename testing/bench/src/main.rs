@@ -20,7 +20,6 @@ mod statistics;
 #[cfg(feature = "storage")]
 mod storage;
 mod versus;
-mod workload;
 
 use std::error::Error;
 use std::os::unix::process::CommandExt;

@@ -2,7 +2,6 @@
 #![cfg(simulated)]
 
 mod crash_points;
-mod distance;
 mod evidence;
 mod heartbeats;
 mod layouts;

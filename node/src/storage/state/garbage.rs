@@ -9,7 +9,7 @@
 //! level 6   older values                   ─┴> level 6: live rows only
 //! ```
 //!
-//! Two levels are merged at a time, and only if that writes at most [`MERGE`], like the engine's own merges.
+//! Two levels are merged at a time, and only up to [`MERGE`]. Writes wait for no longer merge than the engine's own.
 
 use std::sync::Arc;
 
@@ -101,8 +101,11 @@ impl Generation {
 
     /// Whether the live rows take at most half of `free`. A merge writes little else, however large its tables are.
     fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
+        let snapshot = self.engine()?.snapshot();
         // A merge keeps the rows whose deletes are still in memory.
-        let snapshot = self.engine()?.flushed_snapshot();
+        if !self.engine()?.is_flushed() {
+            return Ok(false);
+        }
         let mut bytes = 0;
         for row in snapshot.range(&[][..]..&[u8::MAX][..]) {
             let (key, value) = row?;
@@ -121,8 +124,7 @@ impl Generation {
         for (from, to) in merges(&self.levels()?) {
             let merged = self.levels()?.into_iter().filter(|level| [from, to].contains(&level.number));
             let bytes: u64 = merged.map(|level| level.bytes).sum();
-            let room = free.min(MERGE);
-            if bytes > room && !self.live_rows_fit(room)? {
+            if bytes > MERGE || bytes > free && !self.live_rows_fit(free)? {
                 return Ok(false);
             }
             engine.merge(Arc::new(PullDown(from, to)))?;
