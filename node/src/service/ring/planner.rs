@@ -186,16 +186,16 @@ impl Planner {
     }
 
     /// The silent nodes that should own no slots. An absent node keeps its slots for `replace-after`, unless a new node
-    /// waits to take its place.
+    /// waits to take its place. A node without slots gets no such time, because the moves to it would wait as long.
     fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
         let roster = self.shared.members.borrow().clone();
         let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
         let has_successor = joining.any(|(id, _)| *id == self.shared.me || self.shared.view.reached(*id));
+        let holds_slots = |id| layout.number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));
         let is_dead = |id: Uuid, since: &Instant| match layout.member(id) {
-            None => absent.contains(&id),
-            Some(member) if member.left.is_some() => true,
-            Some(_) => since.elapsed() >= replace_after || has_successor && absent.contains(&id),
+            Some(member) if member.left.is_some() || since.elapsed() >= replace_after => true,
+            _ => absent.contains(&id) && (has_successor || !holds_slots(id)),
         };
         silent.iter().filter(|(id, since)| is_dead(**id, since)).map(|(id, _)| *id).collect()
     }
