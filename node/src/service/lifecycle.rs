@@ -142,7 +142,8 @@ impl Lifecycle {
             // After an error, the other checks say why this node has not caught up.
             let census = self.census().await.ok();
             let gaps = census.iter().flat_map(Census::gaps).collect::<Vec<_>>();
-            if census.is_none() || gaps.iter().any(Gap::closes) {
+            let is_full = self.storage.disk().borrow().is_full();
+            if census.is_none() || is_full || gaps.iter().any(Gap::closes) {
                 stuck_since = Instant::now();
             } else if gaps.is_empty()
                 || census.is_some_and(|census| census.is_complete())
@@ -150,7 +151,9 @@ impl Lifecycle {
             {
                 return gaps;
             }
-            if !gaps.is_empty() {
+            if is_full {
+                *self.takeover.lock() = Check::failed("this node is new, and cannot take over while its disk is full");
+            } else if !gaps.is_empty() {
                 *self.takeover.lock() = Check::failed(self.describe(gaps));
             }
             sleep(pause).await;

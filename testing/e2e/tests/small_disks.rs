@@ -126,6 +126,24 @@ async fn a_first_start_without_space_can_be_stopped() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
+async fn a_new_node_is_not_ready_while_its_disk_is_full() {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
+    disk.fill(75 * MB as u64);
+    let mut cluster = Cluster::start(1).await;
+    let new = cluster.add(&[]);
+    symlink(disk.path(), cluster.nodes[new].dir()).unwrap();
+    cluster.nodes[new].start().await;
+    let probe = async || cluster.http.get(cluster.nodes[new].url("/readyz")).send().await.ok();
+    eventually("it says why it waits", SOON, async || {
+        probe().await.filter(|ready| ready.status == 503 && ready.text().contains("cannot take over"))
+    })
+    .await;
+    disk.fill(SMALLEST);
+    eventually("it is ready", SOON, async || probe().await.filter(|ready| ready.status == 200)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn deleted_values_free_their_space_while_nothing_is_written() {
     write_and_delete("kv", "state").await;
     write_and_delete("d", "ring/state").await;
