@@ -84,3 +84,8 @@ fn a_dead_node_without_slots_holds_up_no_move() {
     });
     removal.wait(&mut cluster);
 }
+
+#[test]
+fn a_node_that_returns_creates_the_ring_with_live_owners() {
+    run(1_798_533_802, Signals::Present).unwrap_or_else(|story| panic!("{story}"));
+}

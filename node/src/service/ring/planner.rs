@@ -92,6 +92,8 @@ impl Planner {
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
+        // A node that has just returned would give slots to the voters of the past.
+        self.keyspace.linearize(deadline).await.map_err(|_| self.why_not_created())?;
         let view = &self.shared.view;
         let mut alive = &view.voters() | &view.learners();
         alive.retain(|id| self.shared.is_alive(*id));
@@ -102,16 +104,14 @@ impl Planner {
         let Some(change) = plan::next_change(&first, &self.outlook(wanted)) else {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
         };
-        let created = self.keyspace.change_layout(change, &Author::Node, left()).await;
-        // The error is about the write of the layout. A client would take it for the outcome of its own request.
-        created.map_err(|_| {
-            let why = if self.shared.replica.is_full() {
-                self.shared.view.why_disk_full()
-            } else {
-                self.shared.view.why_unanswered()
-            };
-            RingError::NotReady(format!("the ring does not exist yet, and only a leader can create it: {why}"))
-        })
+        self.keyspace.change_layout(change, &Author::Node, left()).await.map_err(|_| self.why_not_created())
+    }
+
+    /// Replaces an error of the log keyspace, which a client would take for the outcome of its own request.
+    fn why_not_created(&self) -> RingError {
+        let view = &self.shared.view;
+        let why = if self.shared.replica.is_full() { view.why_disk_full() } else { view.why_unanswered() };
+        RingError::NotReady(format!("the ring does not exist yet, and only a leader can create it: {why}"))
     }
 
     /// Runs until the node stops.
