@@ -35,6 +35,7 @@ const TABLE: &[Row] = &[
     (ANYONE, &["GET /livez", "GET /readyz", "GET /livez/serializable_read", "GET /readyz/linearizable_read",
                "GET /health", "GET /version", "GET /metrics", "GET /openapi.json"],
         &[(Method::AuthStatus, "{}"), (Method::Authenticate, "{}"), (Method::HealthCheck, "{}"), (Method::HealthWatch, "{}")]),
+    (USERS, &["GET /cluster/safe-to-stop"], &[]),
     (USERS, &["GET /", "GET /users", "GET /cluster/members", "GET /cluster/state", "GET /cluster/leader", "GET /cluster/status",
               "GET /cluster/activity", "GET /cluster/config", "GET /cluster/ring", r#"POST /leases {"ttl":"9s"}"#, r#"POST /login {"ttl":"0s"}"#],
         &[(Method::MemberList, "{}"), (Method::Status, "{}"), (Method::Alarm, "{}"), (Method::LeaseGrant, r#"{"TTL":9}"#),
