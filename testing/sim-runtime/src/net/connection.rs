@@ -151,11 +151,17 @@ impl Connection {
         self.put(side, Segment::Bytes(bytes.to_vec()));
     }
 
-    /// Ends the direction from this side, unless the machine has no power.
+    /// Ends the direction from this side. A machine without power cannot tell the other side, whose keep-alive probes
+    /// end the connection after [`LOST`].
     pub(super) fn close(self: &Arc<Self>, side: Side) {
         let powered = try_with(|world| world.machines[self.machine(side)].powered);
-        if !std::mem::replace(&mut self.from(side).closed, true) && powered == Some(true) {
-            self.put(side, Segment::End);
+        if std::mem::replace(&mut self.from(side).closed, true) {
+            return;
+        }
+        match powered {
+            Some(true) => self.put(side, Segment::End),
+            Some(false) => with(|world| world.put(world.now + LOST, Arrival::Reset(self.clone(), side.other()))),
+            None => {}
         }
     }
 
