@@ -138,7 +138,8 @@ impl Builder {
         // A registry without TLS says nothing about the nodes.
         let secure = self.registries.first().filter(|url| url.starts_with("https://"));
         let first = self.endpoints.first().or(secure).map(String::as_str);
-        let transport = Transport::new(self.settings.connect_timeout, &self.credentials, first)?;
+        let Settings { connect_timeout, attempt_timeout, .. } = self.settings;
+        let transport = Transport::new(connect_timeout, attempt_timeout, &self.credentials, first)?;
         let checked = |urls: &[String]| urls.iter().map(|url| transport.endpoint(url)).collect::<Result<Vec<_>, _>>();
         let endpoints = checked(&self.endpoints)?;
         let registries = checked(&self.registries)?;
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     fn endpoint(url: &str) -> Result<std::sync::Arc<str>, Error> {
-        Transport::new(CONNECT_TIMEOUT, &Credentials::default(), None)?.endpoint(url)
+        Transport::new(CONNECT_TIMEOUT, ATTEMPT_TIMEOUT, &Credentials::default(), None)?.endpoint(url)
     }
 
     #[test]

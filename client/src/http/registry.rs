@@ -48,7 +48,7 @@ impl Registry {
 
     /// A client for a registry that needs TLS or a token.
     pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
-        let transport = Transport::new(Self::TIMEOUT, credentials, Some(url))?;
+        let transport = Transport::new(Self::TIMEOUT, Self::TIMEOUT, credentials, Some(url))?;
         Ok(Self::over(transport.endpoint(url)?, transport))
     }
 

@@ -139,16 +139,30 @@ impl Lost {
     }
 }
 
+/// A client whose connections end when sent bytes stay unacknowledged for `time`. The system goes on sending a request
+/// that the client has given up. It could arrive long after its retry, when the ring no longer recognises the write.
+#[cfg(target_os = "linux")]
+fn resending_for(time: Duration) -> reqwest::ClientBuilder {
+    reqwest::Client::builder().tcp_user_timeout(time.min(MAX_WAIT))
+}
+
+/// reqwest can limit this time only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn resending_for(_: Duration) -> reqwest::ClientBuilder {
+    reqwest::Client::builder()
+}
+
 impl Transport {
     /// `first` is the first address that the caller has given.
     pub(super) fn new(
         connect_timeout: Duration,
+        attempt_timeout: Duration,
         credentials: &Credentials,
         first: Option<&str>,
     ) -> Result<Self, Error> {
         let invalid = |FileError(why)| Error::Invalid(why);
         // A proxy for the web cannot reach the nodes, and would answer in place of a dead one.
-        let http = reqwest::Client::builder()
+        let http = resending_for(attempt_timeout)
             .connect_timeout(connect_timeout)
             .no_proxy()
             .tls_backend_preconfigured(credentials.tls().map_err(invalid)?)

@@ -1,12 +1,14 @@
 //! Half-open connections: a firewall on the way has restarted and forgotten them, and silently drops their packets.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use muster_client::Client;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::netns::Net;
 use muster_e2e::{Cluster, Load, eventually, firewall};
+use tokio::time::sleep;
 
 /// A cluster of three nodes, in which all packets on the leader's current connections are dropped.
 async fn forgotten() -> (Net, Cluster, usize) {
@@ -70,4 +72,22 @@ async fn the_cluster_keeps_a_leader_under_load() {
     let settled = cluster.settled().await;
     load.stop().await.check(&cluster.everything(settled, "").await);
     assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_request_that_the_client_gave_up_does_not_arrive_later() {
+    let net = Net::new(1).expect("this test needs root and network namespaces");
+    let cluster = net.cluster().await;
+    let patience = Duration::from_secs(1);
+    let client = Client::builder().endpoints([cluster.endpoint(0)]).attempt_timeout(patience).timeout(patience);
+    let client = client.build().unwrap();
+    eventually("an open connection", SOON, async || client.put("first", "x").await.ok()).await;
+    net.cut(0);
+    client.put("late", "x").await.unwrap_err();
+    sleep(patience).await;
+    net.heal(0);
+    // TCP would send the request again 3 s and 6 s after the first time.
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(cluster.http.get(cluster.nodes[0].url("/kv/late")).send().await.unwrap().status, 404);
 }
