@@ -38,7 +38,7 @@ enum Name {
     /// How long the history keeps a revision, at least 1s [default: 1h]
     #[value(alias = "history_keep")]
     HistoryKeep,
-    /// The size beyond which the history drops its oldest revisions earlier, at least 1MiB [default: 1GiB]
+    /// The size beyond which the history drops its oldest revisions earlier, at least 1MiB [default: 8GiB]
     #[value(alias = "history_size")]
     HistorySize,
 }

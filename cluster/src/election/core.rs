@@ -99,6 +99,8 @@ pub struct Election {
     pub(super) timeouts: u32,
     /// How long a sync of this node's disk takes.
     pub(super) sync_time: Duration,
+    /// See [`Input::RoundTrip`].
+    pub(super) round_trip: Duration,
     /// This node has used the fallback wait since the last leader. It does not use it twice.
     pub(super) fell_back: bool,
     /// The number of the last question.
@@ -130,6 +132,7 @@ impl Election {
             attempts: 0,
             timeouts: 0,
             sync_time: Duration::ZERO,
+            round_trip: Duration::ZERO,
             fell_back: false,
             round,
             phase: Phase::Idle,
@@ -149,6 +152,7 @@ impl Election {
             }
             Input::Rank { freshness, priority } => self.rank = Rank { freshness, priority, id: self.rank.id },
             Input::SyncTime(time) => self.sync_time = time,
+            Input::RoundTrip(time) => self.round_trip = time,
             Input::LeaderHeard { leader, term } => {
                 if self.follow(now, leader, term) {
                     self.confirm_leader();
@@ -302,7 +306,7 @@ impl Election {
             self.pause(now, self.config.window(), Activity::NoMajority);
         } else {
             self.round = self.round.wrapping_add(1);
-            self.phase = Phase::Asking { until: now + self.lengthen(self.config.answer()), answers: BTreeMap::new() };
+            self.phase = Phase::Asking { until: now + self.wait_for_answers(), answers: BTreeMap::new() };
             let dead = self.death.map(|death| death.id);
             let message = Message::Election { round: self.round, term: self.term, rank: self.rank };
             self.send_to_peers(message, dead);

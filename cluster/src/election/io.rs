@@ -36,6 +36,8 @@ pub enum Input {
     /// How long a sync of this node's disk takes at present; zero until this is reported. With slow disks, the core
     /// waits longer for a leader and for a vote.
     SyncTime(Duration),
+    /// How long a round trip to the most distant voter takes. The core waits longer for distant peers.
+    RoundTrip(Duration),
     /// This node received a heartbeat or an entry from the leader.
     LeaderHeard {
         /// The leader.

@@ -42,4 +42,4 @@ pub use config::{Config, ConfigError};
 pub use io::{Activity, Input, Output};
 pub use message::{DecodeError, MAX_TERM, Message, Stance};
 pub use rank::{Freshness, Rank};
-pub use waits::{SYNCS_OF_SILENCE, SYNCS_PER_VOTE};
+pub use waits::{ROUND_TRIPS_OF_SILENCE, ROUND_TRIPS_PER_VOTE, SYNCS_OF_SILENCE, SYNCS_PER_VOTE};

@@ -27,22 +27,38 @@ pub const SYNCS_PER_VOTE: u32 = 8;
 /// The syncs for which a working node may be silent. It answers only after it has stored its vote and its entries.
 pub const SYNCS_OF_SILENCE: u32 = 4;
 
+/// The round trips for which a working node may be silent. A new leader needs up to four to open its connections, and
+/// one to have a heartbeat answered.
+pub const ROUND_TRIPS_OF_SILENCE: u32 = 6;
+
+/// The round trips of a question, a pre-vote and a vote, and then of the winner's silence.
+pub const ROUND_TRIPS_PER_VOTE: u32 = 3 + ROUND_TRIPS_OF_SILENCE;
+
 impl Election {
     /// Doubles a wait for others after each timeout. Where all nodes are slow, a fixed wait might always end before the
     /// answer.
-    pub(super) fn lengthen(&self, wait: Duration) -> Duration {
+    fn lengthen(&self, wait: Duration) -> Duration {
         let doubled = wait * 2_u32.pow(self.timeouts.min(LENGTHENINGS));
         doubled.min(self.config.lease * MAX_LEASES)
     }
 
-    /// The wait for the end of a vote, which is `usual` while disks are fast and no wait has timed out.
+    /// The wait for the end of a vote, which is `usual` while all is fast and no wait has timed out.
     pub(super) fn wait_for_vote(&self, usual: Duration) -> Duration {
-        self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_PER_VOTE))
+        self.lengthen(usual).max(self.time_for(SYNCS_PER_VOTE, ROUND_TRIPS_PER_VOTE))
     }
 
     /// How long a node waits for the next heartbeat of the leader.
     pub(super) fn wait_for_leader(&self, usual: Duration) -> Duration {
-        self.lengthen(usual).max(self.sync_time.saturating_mul(SYNCS_OF_SILENCE))
+        self.lengthen(usual).max(self.time_for(SYNCS_OF_SILENCE, ROUND_TRIPS_OF_SILENCE))
+    }
+
+    /// How long a node waits for the answers to its question.
+    pub(super) fn wait_for_answers(&self) -> Duration {
+        self.lengthen(self.config.answer()).max(self.time_for(0, 2))
+    }
+
+    fn time_for(&self, syncs: u32, round_trips: u32) -> Duration {
+        self.sync_time.saturating_mul(syncs).saturating_add(self.round_trip.saturating_mul(round_trips))
     }
 
     /// Ends a pause early.

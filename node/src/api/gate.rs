@@ -282,7 +282,7 @@ impl Gate {
         let check = move |reader: &Reader| {
             // The users may have changed while the read waited.
             let users = users.borrow().clone();
-            for lease in leases {
+            for &lease in &leases {
                 let keys = reader.leased(lease, None, usize::MAX)?.unwrap_or_default();
                 if let Err(denial) = lease_permitted(&users, &author, access, lease, &keys) {
                     return Ok(Err(denial));

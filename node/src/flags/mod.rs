@@ -140,8 +140,8 @@ pub struct Flags {
     pub heartbeat: Span,
 
     /// How long the leader is silent before the others elect a new one: at least three heartbeats, and at most 1m.
-    /// 300ms by default, so that writes resume half a second after a leader fails. Raise it if a round trip between
-    /// nodes takes longer than half of it. On slow disks, the nodes wait longer by themselves.
+    /// 300ms by default, so that writes resume half a second after a leader fails. With slow disks or distant peers,
+    /// the nodes wait longer by themselves.
     #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
     pub election_timeout: Span,
 
@@ -174,10 +174,10 @@ pub struct Flags {
           value_parser = value::mebibyte)]
     pub snapshot_every: Size,
 
-    /// How much log before the last snapshot is kept for slow followers, at least 1MiB. 64MiB by default: a follower
-    /// that was away for a minute of many writes then needs no whole snapshot.
-    #[arg(long, env = "MUSTER_LOG_KEEP", value_name = "SIZE", default_value = "64MiB", value_parser = value::mebibyte)]
-    pub log_keep: Size,
+    /// How much log before the last snapshot is kept for slow followers, at least 1MiB. By default 64MiB, and up to the
+    /// size of the data while a node is away or behind.
+    #[arg(long, env = "MUSTER_LOG_KEEP", value_name = "SIZE", value_parser = value::mebibyte)]
+    pub log_keep: Option<Size>,
 
     /// A TOML file that sets these flags by their long names.
     #[arg(long, env = "MUSTER_CONFIG", value_name = "FILE", global = true)]

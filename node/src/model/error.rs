@@ -58,6 +58,9 @@ pub enum ReadError {
     /// Too many reads wait for the leader.
     #[error("too many reads wait for the leader; retry a little later")]
     Overloaded,
+    /// A scan has used up its budget, or its client has gone.
+    #[error("the scan was interrupted; retry a little later")]
+    Interrupted,
     /// A linearizable read reached no leader in time.
     #[error("{0}")]
     NoLeader(String),

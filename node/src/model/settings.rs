@@ -29,8 +29,8 @@ const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// One hour: a client that was away for longer reads the keys again.
 const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
-/// 1 GiB: more than a minute of writes at the highest rate.
-pub const DEFAULT_HISTORY_SIZE: u64 = 1 << 30;
+/// 8 GiB: about 20 minutes of a Kubernetes cluster with 5,000 nodes. A small disk has a lower limit.
+pub const DEFAULT_HISTORY_SIZE: u64 = 8 << 30;
 /// 1 MiB. The history has at least one file of up to 4 MiB anyway.
 pub const MIN_HISTORY: u64 = 1 << 20;
 

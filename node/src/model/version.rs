@@ -1,9 +1,10 @@
 //! The cluster version: the newest rules for the log that all nodes know.
 //!
 //! ```text
-//! version 0   a new or restored cluster, or data dirs of release 3.3
+//! version 0   a new cluster, or data dirs of release 3.3
 //! version 1   the rules of release 3.4; the first write of this release raises the version
 //! version 2   release 3.6: values of the ring can expire, and contexts can name single versions
+//! version 3   release 3.7: data dirs and snapshots have large values in a value log
 //! ```
 //!
 //! - The version is replicated, and never falls.
@@ -25,10 +26,12 @@ impl ClusterVersion {
     pub const V3_4: Self = Self(1);
     /// Release 3.6: values of the ring can expire, contexts can name single versions, and nodes answer roll calls.
     pub const V3_6: Self = Self(2);
+    /// Release 3.7: data dirs and snapshots have large values in a value log.
+    pub const V3_7: Self = Self(3);
     /// The version that every peer must know. This release cannot write the entries of an older one.
     pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
-    pub const NEWEST: Self = Self::V3_6;
+    pub const NEWEST: Self = Self::V3_7;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

@@ -16,7 +16,7 @@ use muster_cluster::time::Mono;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use super::leadership::Leadership;
@@ -175,6 +175,7 @@ impl Known {
         let freshness = last.map(|last| Freshness { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { freshness: freshness.unwrap_or_default(), priority: context.priority });
         election.handle(now, Input::SyncTime(view.sync_time()));
+        election.handle(now, Input::RoundTrip(view.round_trips.longest()));
         self.refresh_leader(view, election, now);
         if let Some(leader) = self.leadership.0.filter(|leader| *leader != view.me())
             && let Some(entry) = view.roster().members.get(&leader)
@@ -197,6 +198,7 @@ impl Known {
             self.electorate.clone_from(&voters);
             self.majority = majority;
             self.out_of_reach.retain(|peer| voters.contains(peer));
+            view.round_trips.retain(&voters);
             // Ping at once: a new voter counts as out of reach until it has answered.
             self.pinged = None;
             election.handle(now, Input::Electorate(voters));
@@ -252,15 +254,21 @@ impl Known {
         }
         self.pinged = Some(now);
         // A peer that answers more slowly could not take part in a vote either.
-        let patience = context.config.lease;
+        let patience = context.view.round_trips.timeout(context.config.lease);
         for peer in self.electorate.iter().copied().filter(|peer| *peer != view.me()) {
             if !self.asked.insert(peer) {
                 continue;
             }
             let calls = context.calls.clone();
             let findings = findings.clone();
+            let round_trips = view.round_trips.clone();
+            // A late answer still measures the distance, so the ping outlives the wait for it.
+            let ping = tokio::spawn(async move {
+                let answer = calls.call(peer, Call::Ping, patience.max(PING_CALM)).await;
+                answer.inspect(|_| round_trips.note(peer, now.elapsed())).is_ok()
+            });
             tokio::spawn(async move {
-                let reached = calls.call(peer, Call::Ping, patience).await.is_ok();
+                let reached = matches!(timeout(patience, ping).await, Ok(Ok(true)));
                 let _: Result<_, _> = findings.send(Finding::Reach(peer, reached)).await;
             });
         }
@@ -278,7 +286,7 @@ fn perform(context: &Context, output: Output, findings: &mpsc::Sender<Finding>, 
         Output::Send { to, message } => {
             let calls = context.calls.clone();
             let findings = findings.clone();
-            let patience = context.config.lease;
+            let patience = context.view.round_trips.timeout(context.config.lease);
             tokio::spawn(async move {
                 if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), patience).await {
                     let _: Result<_, _> = findings.send(Finding::Reach(to, false)).await;

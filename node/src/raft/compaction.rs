@@ -1,21 +1,28 @@
 //! Keeps the log short: takes a snapshot once the log has grown enough, then purges what the snapshot covers.
 //!
 //! A part of the log is kept for followers that are a little behind. On a small disk, or one that is nearly full, that
-//! part is smaller.
+//! part is smaller. For a node that is away or far behind, the log grows until a snapshot would be cheaper.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_cluster::swim::MemberState;
 use openraft::async_runtime::WatchReceiver;
+use tokio::time::Instant;
 
+use super::ClusterView;
+use super::absences::Absences;
 use super::snapshot_stream::Progress;
 use super::types::Raft;
 use crate::storage::{DiskSpace, DiskState, Storage};
 
 /// How often the size of the log is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while the log grows fast. A late purge costs new segments, which the log must fill with zeros first.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+const BUSY_GROWTH: u64 = 256 << 10;
 
 /// When to compact.
 #[derive(Debug, Clone, Copy)]
@@ -25,13 +32,20 @@ pub struct Compaction {
     /// How much log is kept behind a snapshot, so that a follower that was away for a moment does not need the whole
     /// state.
     pub keep: u64,
+    /// Whether more log is kept for nodes that are away or far behind.
+    pub waits_for_nodes: bool,
 }
 
 impl Compaction {
+    /// From the flags. Without `keep`, the node keeps 64 MiB, and more while another node needs that.
+    pub fn new(every: u64, keep: Option<u64>) -> Self {
+        Self { every, keep: keep.unwrap_or(64 << 20), waits_for_nodes: keep.is_none() }
+    }
+
     /// Lowers the sizes on a small disk: the log gets at most half of the space that is free or that it takes now.
     fn on_disk(self, log: u64, disk: &DiskState) -> Self {
         let most = log.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
-        if most >= self.length() { self } else { Self { every: most - most / 2, keep: most / 2 } }
+        if most >= self.length() { self } else { Self { every: most - most / 2, keep: most / 2, ..self } }
     }
 
     /// The length at which the log is compacted.
@@ -39,11 +53,10 @@ impl Compaction {
         self.every.saturating_add(self.keep)
     }
 
-    /// The longest log that is kept for a follower that was sent a snapshot of this size. The follower needs the entries
-    /// behind the snapshot. If they are longer than this, sending another snapshot is cheaper.
+    /// The longest log that is kept for a follower. Beyond that, a snapshot of this size is cheaper.
     fn longest(self, snapshot: u64, disk: &DiskState) -> u64 {
         let worth_it = self.keep.saturating_add(self.every.max(snapshot));
-        worth_it.min(disk.free_bytes.saturating_sub(disk.needed_bytes))
+        worth_it.min(disk.spare_bytes())
     }
 }
 
@@ -52,16 +65,27 @@ impl Compaction {
 pub(crate) type Begin = Arc<AtomicU64>;
 
 /// Runs until the engine stops.
-pub(crate) async fn run(raft: Raft, storage: Arc<Storage>, snapshots: Progress, begin: Begin, compaction: Compaction) {
+pub(crate) async fn run(
+    view: Arc<ClusterView>,
+    storage: Arc<Storage>,
+    snapshots: Progress,
+    begin: Begin,
+    compaction: Compaction,
+) {
     let log = storage.log();
     let mut disk = storage.disk();
     let mut full = disk.clone();
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let raft = &view.raft;
+    let mut absences = Absences::default();
+    let mut written = log.written();
     loop {
+        let growth = log.written() - written;
+        written += growth;
+        let pause = if growth > BUSY_GROWTH { BUSY_INTERVAL } else { POLL_INTERVAL };
         // A disk that becomes full needs the space at once.
         let was_full = disk.borrow_and_update().space != DiskSpace::Ok;
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = tokio::time::sleep(pause) => {}
             Ok(_) = full.wait_for(|disk| disk.space != DiskSpace::Ok), if !was_full => {}
         }
         let disk = *disk.borrow();
@@ -69,14 +93,26 @@ pub(crate) async fn run(raft: Raft, storage: Arc<Storage>, snapshots: Progress, 
         let purged = log.bounds().purged.map_or(0, |purged| purged.index);
         let upto = log.index_keeping(compaction.keep).unwrap_or(purged);
         // Called each time, so that a follower that caught up is forgotten, even if it dies later.
-        let needed = needed(&raft, &snapshots, purged..upto);
+        let mut claims = vec![claim_of_snapshots(raft, &snapshots, purged..upto)];
+        let mut snapshot_bytes = snapshots.lock().values().map(|sent| sent.bytes).max().unwrap_or(0);
+        if compaction.waits_for_nodes {
+            claims.extend(claims_of_nodes(&view, &mut absences, purged));
+            snapshot_bytes = snapshot_bytes.max(storage.state().bytes() + storage.state().history_bytes());
+        }
         if log.live_bytes() < compaction.length() {
             continue;
         }
-        let sent = snapshots.lock().values().map(|sent| sent.bytes).max();
-        let is_long = log.live_bytes() >= compaction.longest(sent.unwrap_or(0), &disk) || disk.space != DiskSpace::Ok;
-        let upto = if is_long { upto } else { needed };
-        if upto <= purged {
+        let longest = compaction.longest(snapshot_bytes, &disk);
+        let is_long = log.live_bytes() >= longest || disk.is_full();
+        if is_long {
+            // The oldest claims go first. An absent node must not cost its replacement a second snapshot.
+            let oldest = log.index_keeping(longest - longest / 4).unwrap_or(purged);
+            claims.retain(|claim| *claim > oldest);
+        }
+        let upto = claims.into_iter().fold(upto, u64::min);
+        // Each purge costs a flush, so a node that catches up slowly must not cause one at every look.
+        let frees_little = Some(upto) < log.index_keeping(log.live_bytes().saturating_sub(compaction.every / 2));
+        if upto <= purged || frees_little && !is_long {
             continue;
         }
         let applied = raft.metrics().borrow_watched().last_applied;
@@ -98,9 +134,18 @@ pub(crate) async fn run(raft: Raft, storage: Arc<Storage>, snapshots: Progress, 
     }
 }
 
+/// For each node that is away or behind, the last entry that can be purged without harm to it.
+fn claims_of_nodes(view: &ClusterView, absences: &mut Absences, purged: u64) -> Vec<u64> {
+    let members = view.roster().members.iter().map(|(id, entry)| (*id, entry.state == MemberState::Alive)).collect();
+    absences.note(&members, purged, Instant::now());
+    let of_absent = absences.awaited(purged, Instant::now()).filter(|id| !view.is_removed(*id)).map(|_| purged);
+    let of_replicas = view.matched().into_values().flatten().filter(|matched| *matched >= purged);
+    of_absent.chain(of_replicas).collect()
+}
+
 /// The last entry that can be purged without harm to the followers that are catching up from a snapshot. Without the
 /// log behind it, they would need another one.
-fn needed(raft: &Raft, snapshots: &Progress, log: Range<u64>) -> u64 {
+fn claim_of_snapshots(raft: &Raft, snapshots: &Progress, log: Range<u64>) -> u64 {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(replication) = &metrics.replication else { return log.end };
@@ -119,7 +164,7 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    const DEFAULT: Compaction = Compaction { every: 64 * MIB, keep: 64 * MIB };
+    const DEFAULT: Compaction = Compaction { every: 64 * MIB, keep: 64 * MIB, waits_for_nodes: true };
 
     fn disk(free: u64, needed: u64) -> DiskState {
         DiskState { free_bytes: free * MIB, needed_bytes: needed * MIB, ..DiskState::default() }

@@ -12,6 +12,7 @@
 //! openraft keeps the term and the vote, matches the logs, changes the membership and sends snapshots. The rest of this
 //! folder is policy and adapters. [`Replication`] creates the parts and connects them; callers use the parts directly.
 
+mod absences;
 mod campaign;
 mod check_quorum;
 mod compaction;
@@ -38,6 +39,7 @@ mod replication_stream;
 mod requests;
 mod roll_call;
 mod rollback;
+mod round_trips;
 mod rounds;
 #[cfg(simulated)]
 mod simulated;
@@ -180,7 +182,9 @@ impl Replication {
         let snapshots = snapshot_stream::Progress::default();
         let (refusals, refused) = mpsc::channel(tally::QUEUE);
         let begin = compaction::Begin::default();
+        let round_trips = round_trips::RoundTrips::default();
         let network = network::Network {
+            round_trips: round_trips.clone(),
             peers: peers.clone(),
             calls: calls.clone(),
             snapshots: snapshots.clone(),
@@ -204,7 +208,7 @@ impl Replication {
         let view = Arc::new(ClusterView {
             me: options.id,
             leadership: leadership::watch(&raft),
-            raft: raft.clone(),
+            raft,
             started,
             cluster_id,
             contact: Contact::new(),
@@ -215,6 +219,7 @@ impl Replication {
             activity: activity_seen,
             disk: storage.disk(),
             full_disks: FullDisks::default(),
+            round_trips,
             election_timeout: options.election_timeout,
             patience: options.patience(),
             lately: options.lately(),
@@ -266,7 +271,7 @@ impl Replication {
             tokio::spawn(campaign::run(election, campaigning)),
             tokio::spawn(engine::send_heartbeats(view.clone(), options.clone())),
             tokio::spawn(reads.clone().refresh(progress)),
-            tokio::spawn(compaction::run(raft, storage.clone(), snapshots.clone(), begin, options.compaction)),
+            tokio::spawn(compaction::run(view.clone(), storage.clone(), snapshots.clone(), begin, options.compaction)),
             tokio::spawn(controller.run()),
             tokio::spawn(eviction::run(transfer.clone())),
             tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::compaction::Begin;
 use super::replication_stream::{Purpose, ReplicationStream};
+use super::round_trips::RoundTrips;
 use super::snapshot_stream::{self, Progress};
 use super::state_machine::SnapshotData;
 use super::tally::{Round, VoteRefusal, VoteRefusals};
@@ -38,6 +39,7 @@ pub(crate) struct Network {
     pub(super) begin: Begin,
     pub(super) refusals: VoteRefusals,
     pub(super) election_timeout: Duration,
+    pub(super) round_trips: RoundTrips,
 }
 
 impl Network {
@@ -146,7 +148,8 @@ impl NetVote<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // A pre-vote needs no sync, and a late answer would say nothing about the voter's lease now.
-        self.vote_call(Round::PreVote, Call::PreVote(request), self.network.election_timeout).await
+        let timeout = self.network.round_trips.timeout(self.network.election_timeout);
+        self.vote_call(Round::PreVote, Call::PreVote(request), timeout).await
     }
 }
 

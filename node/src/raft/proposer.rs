@@ -4,6 +4,10 @@
 //! follower. A single writer at the leader waits for no other task: while no write is queued, the caller proposes its
 //! own. On a follower, the same batch is forwarded to the leader.
 //!
+//! While the processor is the limit, batches take turns, so that they are large. While a batch waits for a distant voter
+//! or a slow disk, further batches follow without a turn. Batches may overtake each other on their way to the log. That
+//! is safe, because all their writes are concurrent, and because stamps and sessions tolerate any order.
+//!
 //! A write has an outcome only after this node has applied it. So every local read sees the writes that this node has
 //! acknowledged, and no reader waits for that.
 
@@ -18,13 +22,14 @@ use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Commit, Refusal};
+use crate::memory;
 use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Write};
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
@@ -34,6 +39,15 @@ const QUEUE: usize = 16 * 1024;
 /// Single writes under way at once, so that two writers do not wait for each other. A batch takes all places: a second
 /// one beside it would only halve both, and most of the cost is for each batch, not for each write.
 const IN_FLIGHT: u32 = 2;
+/// If a round trip and a sync take 2 ms, a batch mostly waits for them.
+const SLOW_COMMIT: Duration = Duration::from_millis(2);
+/// How long a batch waits for its turn, with slow commits and with fast ones.
+const SHORT_WAIT: Duration = Duration::from_micros(500);
+const LONG_WAIT: Duration = Duration::from_millis(20);
+/// The window bounds the batches in flight, with or without a turn. Each takes one unit for every 64 KiB, so they have at
+/// most 16 MiB. When the window is full, the queue grows.
+const WINDOW: u32 = 256;
+const WINDOW_UNIT: usize = 64 << 10;
 /// The most writes and bytes that a batch takes in addition to its first request, which may be of any length. A batch
 /// is applied in one go, and should not hold up those behind it. It must fit into a frame
 /// ([`crate::peers::frame::MAX_BODY`]), or no follower ever gets it.
@@ -51,6 +65,12 @@ struct Job {
     /// Set by the batch that takes the job, or by a caller that gives up before that.
     settled: Arc<AtomicBool>,
     answer: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
+}
+
+impl Job {
+    fn size(&self) -> usize {
+        self.writes.iter().map(|write| write.command.size()).sum()
+    }
 }
 
 /// Takes writes. Cheap to clone.
@@ -127,6 +147,7 @@ impl Proposer {
 }
 
 async fn run(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::Receiver<Job>) {
+    let window = Arc::new(Semaphore::new(WINDOW as usize));
     let mut next = None;
     loop {
         let waited = match next.take() {
@@ -134,15 +155,25 @@ async fn run(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::R
             None => jobs.recv().await,
         };
         let Some(first) = waited else { return };
-        let Ok(mut permit) = in_flight.clone().acquire_owned().await else { return };
-        if !jobs.is_empty() || first.writes.len() > 1 {
-            let Ok(others) = in_flight.clone().acquire_many_owned(IN_FLIGHT - 1).await else { return };
-            permit.merge(others);
-        }
+        let is_slow = context.view.round_trips.longest() + context.view.sync_time() >= SLOW_COMMIT;
+        let turn = wait_for_turn(&in_flight, || !jobs.is_empty() || first.writes.len() > 1);
+        let turn = timeout(if is_slow { SHORT_WAIT } else { LONG_WAIT }, turn).await.unwrap_or(None);
         let (batch, behind) = gather(first, &mut jobs);
         next = behind;
-        tokio::spawn(settle(context.clone(), batch, permit));
+        let bytes: usize = batch.iter().map(Job::size).sum();
+        let units = WINDOW.min(1 + (bytes / memory::fit(WINDOW_UNIT)) as u32);
+        let Ok(room) = window.clone().acquire_many_owned(units).await else { return };
+        tokio::spawn(settle(context.clone(), batch, (turn, room)));
     }
+}
+
+/// Takes one place for a single write, and all places for several.
+async fn wait_for_turn(in_flight: &Arc<Semaphore>, are_several: impl Fn() -> bool) -> Option<OwnedSemaphorePermit> {
+    let mut permit = in_flight.clone().acquire_owned().await.ok()?;
+    if are_several() {
+        permit.merge(in_flight.clone().acquire_many_owned(IN_FLIGHT - 1).await.ok()?);
+    }
+    Some(permit)
 }
 
 /// A batch of the first job and those behind it that fit. Also the one that does not fit any more, which begins the
@@ -153,7 +184,7 @@ fn gather(first: Job, jobs: &mut mpsc::Receiver<Job>) -> (Vec<Job>, Option<Job>)
     let mut bytes = 0;
     while let Ok(job) = jobs.try_recv() {
         writes += job.writes.len();
-        bytes += job.writes.iter().map(|write| write.command.size()).sum::<usize>();
+        bytes += job.size();
         if writes > BATCH_WRITES || bytes > BATCH_BYTES {
             return (batch, Some(job));
         }
@@ -163,7 +194,7 @@ fn gather(first: Job, jobs: &mut mpsc::Receiver<Job>) -> (Vec<Job>, Option<Job>)
 }
 
 /// Proposes a batch and answers each of its jobs.
-async fn settle(context: Arc<Context>, mut batch: Vec<Job>, permit: OwnedSemaphorePermit) {
+async fn settle<P>(context: Arc<Context>, mut batch: Vec<Job>, permit: P) {
     let leader = context.view.leadership.borrow().leader;
     if leader != Some(context.view.me()) {
         for job in batch.extract_if(.., |job| job.forwarded) {
@@ -253,8 +284,8 @@ async fn submit<P>(
     }
 }
 
-/// Prepends the commands that a new, restored or old state needs before any write of this release. Returns their
-/// number. If this node's state is behind, it repeats a command, which has no effect.
+/// Prepends the commands that the state still needs before any write of this release. Returns their number.
+/// If this node's state is behind, it repeats a command, which has no effect.
 fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> Result<usize, Refusal> {
     if context.view.why_writes_are_blocked().is_some() {
         // An outdated replica has appeared while the writes waited. Their next attempt reports it to the client.
@@ -356,7 +387,6 @@ mod tests {
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
     use muster_cluster::swim::MemberState;
-    use tokio::time::timeout;
 
     use super::super::testing::{DEADLINE, found, id};
     use super::*;

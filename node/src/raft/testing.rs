@@ -109,7 +109,7 @@ pub(super) async fn start(
         priority: 0,
         heartbeat: Duration::from_millis(50),
         election_timeout,
-        compaction: Compaction { every: 64 << 20, keep: 64 << 20 },
+        compaction: Compaction::new(64 << 20, Some(64 << 20)),
         data_dir: dir.path().to_owned(),
         stamp: 0,
     };

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::election::SYNCS_PER_VOTE;
+use muster_cluster::election::{ROUND_TRIPS_PER_VOTE, SYNCS_PER_VOTE};
 use muster_cluster::swim::MemberState;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,7 +22,7 @@ use super::types::{LogId, NodeId, Vote};
 use super::view::ClusterView;
 use super::wire::AdminRefusal;
 
-/// A transfer takes a few milliseconds. After this time it has failed.
+/// A transfer takes a few milliseconds. After this time it has failed, unless votes take longer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a named successor may take to become fit to lead: a leader that was just elected has not heard from all
 /// voters yet.
@@ -42,7 +42,7 @@ fn stopped() -> AdminRefusal {
 impl Transfer {
     /// Hands over to the best successor, and waits until another node leads.
     pub(super) async fn to_best_successor(&self) -> Result<(), AdminRefusal> {
-        self.hand_over(None, Instant::now() + TRANSFER_TIMEOUT).await
+        self.hand_over(None, Instant::now() + TRANSFER_TIMEOUT.max(self.vote_time())).await
     }
 
     /// Hands over to `to`, or to the best successor, and waits until another node leads. [`AdminRefusal::Timeout`]: the
@@ -59,7 +59,7 @@ impl Transfer {
         let name = self.view.name(successor);
         // In a task of its own, because a transfer that has begun must be completed even if the caller gives up.
         let passing = tokio::spawn(self.clone().pass_on(successor, voters));
-        let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT);
+        let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT.max(self.vote_time()));
         match timeout_at(deadline, passing).await.map(|ended| ended.unwrap_or_else(|_| Err(stopped()))) {
             Ok(Ok(leader)) if to.is_none_or(|wanted| wanted == leader) => {
                 log::info!("handed the leadership over to {}", self.view.name(leader));
@@ -115,8 +115,7 @@ impl Transfer {
             if let Some((led, _)) = self.led().await? {
                 term = led;
             }
-            let vote_time = (self.view.election_timeout / 2).max(self.view.sync_time() * SYNCS_PER_VOTE);
-            if let Ok(leader) = timeout(vote_time, another()).await {
+            if let Ok(leader) = timeout(self.vote_time(), another()).await {
                 return leader.ok_or_else(stopped);
             }
             next = self.best_successor(&untried);
@@ -131,6 +130,12 @@ impl Transfer {
             Ok(leader) => leader.ok_or_else(stopped),
             Err(_) => Err(AdminRefusal::Timeout("no other node leads yet; look at the members".to_owned())),
         }
+    }
+
+    /// How long a successor may take to win, and to tell this node.
+    fn vote_time(&self) -> Duration {
+        let needed = self.view.sync_time() * SYNCS_PER_VOTE + self.view.round_trips.longest() * ROUND_TRIPS_PER_VOTE;
+        needed.max(self.view.election_timeout / 2)
     }
 
     /// The term that this node leads, and the last entry of its log.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::election::{Activity, SYNCS_OF_SILENCE};
+use muster_cluster::election::{Activity, ROUND_TRIPS_OF_SILENCE, SYNCS_OF_SILENCE};
 use muster_cluster::swim::MemberState;
 use muster_ring_core::Layout;
 use openraft::async_runtime::WatchReceiver;
@@ -19,6 +19,7 @@ use super::full_disks::FullDisks;
 use super::leadership::{Contact, Leadership};
 use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
+use super::round_trips::RoundTrips;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
 use crate::members::roster::{Phase, Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
@@ -74,6 +75,7 @@ pub struct ClusterView {
     pub(super) activity: watch::Receiver<Activity>,
     pub(super) disk: watch::Receiver<DiskState>,
     pub(super) full_disks: FullDisks,
+    pub(super) round_trips: RoundTrips,
     /// How long a voter waits for a silent leader.
     pub(super) election_timeout: Duration,
     /// A leader that no majority has acknowledged for this long does not name itself, and takes no writes.
@@ -164,9 +166,14 @@ impl ClusterView {
             || self.voters().len() == 1
     }
 
-    /// Whether a peer's silence is shorter than `limit`, or than the syncs that may delay the peer.
+    /// Whether a peer's silence is shorter than `limit`, or than the syncs and round trips that may delay the peer.
     pub(super) fn is_within(&self, silence: Duration, limit: Duration) -> bool {
-        silence < limit || silence < self.sync_time() * SYNCS_OF_SILENCE
+        silence < limit || silence < self.natural_silence()
+    }
+
+    /// How long syncs and round trips may delay the answer of a working peer.
+    pub(super) fn natural_silence(&self) -> Duration {
+        self.sync_time() * SYNCS_OF_SILENCE + self.round_trips.longest() * ROUND_TRIPS_OF_SILENCE
     }
 
     /// How long a sync takes on this node. The disks of its peers are probably alike.

@@ -147,7 +147,7 @@ impl Parts {
             priority: flags.priority,
             heartbeat: flags.heartbeat.0,
             election_timeout: flags.election_timeout.0,
-            compaction: Compaction { every: flags.snapshot_every.0, keep: flags.log_keep.0 },
+            compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),
             data_dir: flags.data_dir.clone(),
             // Read now, because gossip writes a new one.
             stamp: last_stamp(&flags.data_dir)?,

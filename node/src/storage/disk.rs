@@ -59,6 +59,11 @@ impl DiskState {
         self.space != DiskSpace::Ok
     }
 
+    /// Bytes that can be written before the disk is full.
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.needed_bytes)
+    }
+
     /// How long the disk has not answered, if it hangs.
     pub fn stalled(&self) -> Option<Duration> {
         self.stalled_at(Instant::now())

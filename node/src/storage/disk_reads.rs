@@ -1,4 +1,6 @@
 //! Reads that may need the disk. They run on other threads, so that a slow disk holds up no read from memory.
+//!
+//! Single keys have threads of their own. While long scans take all other threads, short scans may use these too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,15 +8,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_cluster::world;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::memory;
 use crate::model::{ReadError, Versioned};
-use crate::storage::state::State;
+use crate::storage::state::{Reader, ScanBudget, State};
 
 /// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
 const THREADS: usize = 8;
+/// A short scan reads at most 64 KiB before its last value.
+const SHORT_SCAN: i64 = 64 << 10;
 /// A read may take one second, even if its request has less time left.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,14 +64,18 @@ impl<S: OnDisk> DiskReads<S> {
         deadline: Instant,
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let read = async {
-            let state = self.state.clone();
-            let permit = self.scans.clone().acquire_owned().await;
-            // The permit returns with the result, so it also bounds the results that wait in memory.
-            let (result, _permit) = world::spawn_blocking(move || (read(&state), permit)).await.ok()?;
-            Some(result)
-        };
-        in_time(deadline, read).await
+        in_time(deadline, async { self.on_thread(wait_for_thread(&self.scans).await?, read).await }).await
+    }
+
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        permit: OwnedSemaphorePermit,
+        read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let state = self.state.clone();
+        // The permit returns with the result, so it also bounds the results that wait in memory.
+        let (result, _permit) = world::spawn_blocking(move || (read(&state), permit)).await.map_err(|_| panicked())?;
+        result
     }
 
     /// Reads a key. Keys that are asked for together share a thread, because waking it costs more than a read.
@@ -82,7 +90,7 @@ impl<S: OnDisk> DiskReads<S> {
             // The runtime starts this task after the requests that are ready now.
             tokio::spawn(self.clone().read_batch());
         }
-        in_time(deadline, async { answered.await.ok() }).await
+        in_time(deadline, async { answered.await.map_err(|_| panicked())? }).await
     }
 
     async fn read_batch(self: Arc<Self>) {
@@ -103,14 +111,53 @@ impl<S: OnDisk> DiskReads<S> {
     }
 }
 
-/// Waits for a read. It has no result if it has panicked.
-async fn in_time<T>(
-    deadline: Instant,
-    read: impl Future<Output = Option<Result<T, ReadError>>>,
-) -> Result<T, ReadError> {
-    match timeout_at(deadline.max(Instant::now() + MIN_TIMEOUT), read).await {
-        Ok(Some(result)) => result,
-        Ok(None) => Err(ReadError::Storage("a read of the state has panicked".to_owned())),
-        Err(_) => Err(ReadError::NotReady("this node could not read its disk in time; use another one".to_owned())),
+impl DiskReads<State> {
+    /// Reads from a snapshot, for as long as that takes. `read` may be interrupted and called again. The scan ends when
+    /// this future is dropped.
+    pub(crate) async fn scan<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Result<T, ReadError> {
+        let read = Arc::new(read);
+        let attempt = |permit, bytes| {
+            let read = read.clone();
+            let budget = ScanBudget::new(bytes);
+            async move {
+                let _cancel = CancelOnDrop(budget.clone());
+                self.on_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
+            }
+        };
+        if self.scans.available_permits() == 0 {
+            match attempt(wait_for_thread(&self.batches).await?, SHORT_SCAN).await {
+                Err(ReadError::Interrupted) => {}
+                result => return result,
+            }
+        }
+        attempt(wait_for_thread(&self.scans).await?, i64::MAX).await
     }
+}
+
+struct CancelOnDrop(ScanBudget);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+async fn wait_for_thread(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ReadError> {
+    threads.clone().acquire_owned().await.map_err(|closed| ReadError::Storage(closed.to_string()))
+}
+
+fn panicked() -> ReadError {
+    ReadError::Storage("a read of the state has panicked".to_owned())
+}
+
+/// Waits for a read until a deadline.
+pub(crate) async fn in_time<T>(
+    deadline: Instant,
+    read: impl Future<Output = Result<T, ReadError>>,
+) -> Result<T, ReadError> {
+    let late = |_| ReadError::NotReady("this node could not read its disk in time; use another one".to_owned());
+    timeout_at(deadline.max(Instant::now() + MIN_TIMEOUT), read).await.map_err(late)?
 }

@@ -14,17 +14,13 @@
 
 use std::fmt;
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_cluster::world::spawn_blocking;
 use muster_listener::IoCause;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use uuid::Uuid;
@@ -32,8 +28,10 @@ use uuid::Uuid;
 mod canary;
 mod disk;
 pub(crate) mod disk_reads;
+mod format;
 pub(crate) mod json_file;
 pub mod log;
+mod maintenance;
 mod position;
 pub mod ring;
 pub mod snapshot;
@@ -48,15 +46,11 @@ pub use disk::{DiskSpace, DiskState};
 pub use position::Position;
 
 use self::canary::Canary;
+use self::format::{FORMAT, FORMAT_FILE, Format, FormatFile, read_format, write_format};
 use self::log::{Log, LogOptions};
+use self::maintenance::Maintenance;
 use self::ring::{Failure, RingMember, RingSpace, RingStore};
 use self::state::{State, StateError};
-use crate::model::ClusterVersion;
-
-/// The format of the data dir as a whole, at cluster version 0. Release 3.3 can still open it.
-const FORMAT: u16 = 4;
-/// Each cluster version raises the format by one, so that older releases refuse data that they cannot read.
-const NEWEST_FORMAT: u16 = FORMAT + ClusterVersion::NEWEST.0;
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;
@@ -66,6 +60,8 @@ const RING: &str = "ring";
 
 /// The content of a data dir, except the identity. The dir stays locked until this is dropped.
 pub struct Storage {
+    /// It comes first, so that its threads end before the other parts are closed.
+    maintenance: Maintenance,
     dir: PathBuf,
     options: StorageOptions,
     log: Arc<Log>,
@@ -74,19 +70,10 @@ pub struct Storage {
     format: Arc<Format>,
     /// Locked while the records of the ring keyspace are open.
     ring: Arc<AsyncMutex<()>>,
-    maintenance: Option<(JoinHandle<()>, Arc<AtomicBool>)>,
     canary: Canary,
     ring_space: Arc<RingSpace>,
-    sizes: Arc<Sizes>,
     /// The data dir is locked while this file is open.
     _lock: File,
-}
-
-/// Bytes on the disk, as last measured.
-#[derive(Default)]
-struct Sizes {
-    state: AtomicU64,
-    ring: AtomicU64,
 }
 
 /// How to open a data dir.
@@ -159,13 +146,6 @@ pub struct StorageStatus {
     pub disk: DiskState,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct FormatFile {
-    format: u16,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    cluster_id: Option<Uuid>,
-}
-
 impl OpenError {
     pub(crate) fn io(what: &str, path: &Path, error: std::io::Error) -> Self {
         Self::Io(format!("{}: cannot {what} it: {error}; {}", path.display(), IoCause::of(&error)))
@@ -235,16 +215,10 @@ impl Storage {
         check_state_reaches_log(dir, &log, &state)?;
         let state = Arc::new(state);
         let log = Arc::new(log);
-        let sizes = Arc::new(Sizes { state: state.bytes().into(), ..Sizes::default() });
         let ring_space = Arc::new(RingSpace::default());
         let canary = Canary::start(dir, FORMAT_FILE, log.monitor().clone());
         let canary = canary.map_err(|error| OpenError::io("watch", dir, error))?;
-        // A simulated world has no threads. A restart frees memory and space there.
-        #[cfg(simulated)]
-        let maintenance = Ok::<_, std::io::Error>(None);
-        // This comes last: after an error, nothing would stop the thread.
-        #[cfg(not(simulated))]
-        let maintenance = maintain(state.clone(), ring_space.clone(), log.monitor().clone(), sizes.clone()).map(Some);
+        let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.monitor().clone());
         Ok(Self {
             dir: dir.to_owned(),
             options: options.clone(),
@@ -254,7 +228,6 @@ impl Storage {
             state,
             canary,
             ring_space,
-            sizes,
             cluster_id: watch::Sender::new(cluster_id),
             format,
             _lock: lock,
@@ -316,6 +289,7 @@ impl Storage {
         let opened = spawn_blocking(open).await.map_err(|error| StateError(error.to_string()))?;
         let store = opened.map_err(|error| StateError(error.to_string()))?;
         self.ring_space.follow(&store);
+        self.ring_space.allow_formats_of(self.state.version());
         Ok(store)
     }
 
@@ -411,12 +385,10 @@ impl Storage {
     /// The metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
     pub fn status(&self) -> StorageStatus {
         let (sync_p50, sync_p99) = self.log.sync_times();
-        #[cfg(simulated)]
-        self.sizes.state.store(self.state.bytes(), Ordering::Relaxed);
         StorageStatus {
             log_bytes: self.log.bytes(),
-            state_bytes: self.sizes.state.load(Ordering::Relaxed),
-            ring_bytes: self.sizes.ring.load(Ordering::Relaxed),
+            state_bytes: self.state.bytes(),
+            ring_bytes: self.maintenance.ring_bytes(),
             history_bytes: self.state.history_bytes(),
             log_written: self.log.written(),
             state_written: self.state.written(),
@@ -425,70 +397,6 @@ impl Storage {
             sync_p99,
             failed: self.log.failure(),
             disk: self.log.monitor().state(),
-        }
-    }
-}
-
-/// Every data dir has this file from its first start on.
-const FORMAT_FILE: &str = "format";
-
-/// 250 ms between two measurements of the state.
-#[cfg(not(simulated))]
-const MEASURES: Duration = Duration::from_millis(250);
-
-/// The state engine is tidied every 2 s: soon after a load, and too seldom to cost anything.
-#[cfg(not(simulated))]
-const MEASURES_PER_TIDY: u32 = 8;
-
-/// Starts the thread that measures both keyspaces, and has their engines flush and merge while nothing is written.
-/// It ends when the flag is set.
-#[cfg(not(simulated))]
-fn maintain(
-    state: Arc<State>,
-    ring: Arc<RingSpace>,
-    disk: Arc<disk::DiskMonitor>,
-    sizes: Arc<Sizes>,
-) -> std::io::Result<(JoinHandle<()>, Arc<AtomicBool>)> {
-    let end = Arc::new(AtomicBool::new(false));
-    let ended = end.clone();
-    let thread = std::thread::Builder::new().name("state-maintain".to_owned()).spawn(move || {
-        let mut round = 0;
-        while !ended.load(Ordering::SeqCst) {
-            sizes.state.store(state.bytes(), Ordering::Relaxed);
-            sizes.ring.store(ring.measure(), Ordering::Relaxed);
-            let merge = state.merge_bytes();
-            disk.update(|measured| measured.needs(disk::DiskUser::Kv).merge = merge);
-            let now = disk.state();
-            let tidies = round == 0;
-            round = (round + 1) % MEASURES_PER_TIDY;
-            if tidies {
-                // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
-                drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
-            }
-            // Files need space. Without it the engine could not be used until it is opened again.
-            if tidies
-                && now.space != DiskSpace::Critical
-                && !state.ran_out_of_space()
-                && let Err(error) = state.rest(now).and_then(|()| ring.rest(disk.state()))
-            {
-                ::log::warn!("{error}");
-            }
-            std::thread::park_timeout(MEASURES);
-        }
-    })?;
-    Ok((thread, end))
-}
-
-impl Drop for Storage {
-    fn drop(&mut self) {
-        if let Some((thread, end)) = self.maintenance.take() {
-            end.store(true, Ordering::SeqCst);
-            self.state.end_merges();
-            self.ring_space.end_merges();
-            thread.thread().unpark();
-            if thread.join().is_err() {
-                ::log::error!("the thread that maintains the state panicked");
-            }
         }
     }
 }
@@ -530,62 +438,6 @@ pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
 /// Unlike [`Path::exists`], does not take an error for a missing file.
 fn exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(|error| OpenError::io("look for", path, error))
-}
-
-/// The file `format` of an open data dir.
-#[derive(Debug)]
-struct Format {
-    dir: PathBuf,
-    /// Its content. The lock is held while the file is written.
-    file: Mutex<FormatFile>,
-}
-
-impl Format {
-    /// Changes to the format of a cluster version. That is on the disk when this returns.
-    fn raise(&self, version: ClusterVersion) -> Result<(), OpenError> {
-        let format = FORMAT + version.0;
-        let mut file = self.file.lock();
-        if file.format < format {
-            in_place(|| write_format(&self.dir, format, file.cluster_id))?;
-            file.format = format;
-        }
-        Ok(())
-    }
-}
-
-fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
-    #[derive(Deserialize)]
-    struct Version {
-        format: u16,
-    }
-    let path = dir.join(FORMAT_FILE);
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(OpenError::io("read", &path, error)),
-    };
-    let damaged = |error: serde_json::Error| {
-        OpenError::damaged(&path, 0, &format!("it is not what this program writes: {error}"))
-    };
-    // The version first, since a newer release may have changed the rest.
-    let (object, vouched) = json_file::parse(&bytes).map_err(damaged)?;
-    let version = Version::deserialize(&object).map_err(damaged)?;
-    if version.format > NEWEST_FORMAT {
-        return Err(OpenError::newer(&path, version.format));
-    }
-    let format: FormatFile = serde_json::from_value(object).map_err(damaged)?;
-    if !vouched
-        && format.format >= FORMAT
-        && let Err(why) = write_format(dir, format.format, format.cluster_id)
-    {
-        ::log::info!("{why}; it has no checksum yet, and gets one with the next start");
-    }
-    Ok(Some(format))
-}
-
-fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
-    let path = dir.join(FORMAT_FILE);
-    json_file::replace(&path, &FormatFile { format, cluster_id }).map_err(|error| OpenError::io("write", &path, error))
 }
 
 /// Checks that the state contains all purged entries.

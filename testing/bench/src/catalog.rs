@@ -28,6 +28,26 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::large::measure(options)),
     },
     Benchmark {
+        name: "versus/distance",
+        about: "Writes with a round trip of 30 ms between the nodes, compared with etcd",
+        measure: |options| block_on(versus::distance::measure(options)),
+    },
+    Benchmark {
+        name: "versus/control-plane",
+        about: "The load of 5,000 Kubernetes nodes, compared with etcd",
+        measure: |options| block_on(versus::control_plane::measure(options)),
+    },
+    Benchmark {
+        name: "versus/apiserver",
+        about: "A real kube-apiserver with 100,000 objects, compared with etcd",
+        measure: |options| block_on(versus::apiserver::measure(options)),
+    },
+    Benchmark {
+        name: "history/absence",
+        about: "Under the load of 5,000 Kubernetes nodes, a node returns and another joins",
+        measure: |options| block_on(history::absence::measure(options)),
+    },
+    Benchmark {
         name: "history/watches",
         about: "The rate of writes with 1,010 watches",
         measure: |options| block_on(history::watches::cost(options)),

@@ -40,12 +40,13 @@ pub(crate) fn describe() -> String {
     )
 }
 
-/// The version that `muster-node` or `etcd` reports.
+/// The version that a server reports.
 pub(crate) fn version(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output();
     let output = output.unwrap_or_else(|error| panic!("cannot run {}: {error}", program.display()));
     let text = String::from_utf8_lossy(&output.stdout);
-    text.split_whitespace().find(|word| word.starts_with(char::is_numeric)).expect("it prints a version").to_owned()
+    let mut words = text.split_whitespace().map(|word| word.trim_start_matches('v'));
+    words.find(|word| word.starts_with(char::is_numeric)).expect("it prints a version").to_owned()
 }
 
 /// The processor time of these processes together.

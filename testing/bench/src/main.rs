@@ -20,6 +20,7 @@ mod statistics;
 #[cfg(feature = "storage")]
 mod storage;
 mod versus;
+mod workload;
 
 use std::error::Error;
 use std::os::unix::process::CommandExt;

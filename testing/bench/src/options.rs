@@ -45,6 +45,16 @@ pub(crate) struct Options {
     #[arg(long, env = "ETCD", value_name = "FILE", help_heading = "versus")]
     pub(crate) etcd: Option<PathBuf>,
 
+    /// The program kube-apiserver
+    #[arg(
+        long,
+        env = "KUBE_APISERVER",
+        value_name = "FILE",
+        default_value = "kube-apiserver",
+        help_heading = "versus"
+    )]
+    pub(crate) kube_apiserver: PathBuf,
+
     /// The largest simulated cluster. 16384 members need 16 GiB of memory
     #[arg(long, default_value = "2048", default_value_if("quick", "true", "16"), help_heading = "gossip")]
     max_members: usize,

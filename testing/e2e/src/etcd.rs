@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::cli::{self, CommandOutput};
 use crate::cluster::own_loopback;
+use crate::tap::Tap;
 use crate::{Http, Process, eventually};
 
 /// 20 s to elect a leader, which takes a second on an idle machine.
@@ -26,6 +27,7 @@ pub struct Etcd {
     /// Its processes.
     pub members: Vec<Process>,
     clients: Vec<SocketAddr>,
+    _taps: Vec<Tap>,
     // Dropped last, so that the processes end before their folders are removed.
     dir: TempDir,
 }
@@ -81,12 +83,25 @@ impl Etcd {
 
     /// Starts a cluster with default settings and `more` flags, and waits for a leader.
     pub async fn start(program: PathBuf, count: usize, more: &[&str]) -> io::Result<Self> {
+        Self::start_apart(program, count, None, more).await
+    }
+
+    /// Like [`Self::start`], with this one-way delay between the members.
+    pub async fn start_apart(program: PathBuf, count: usize, way: Option<Duration>, more: &[&str]) -> io::Result<Self> {
         let dir = tempfile::Builder::new().prefix("muster-etcd-").tempdir()?;
         // etcd needs its ports in advance. No other program uses this address, so they stay free.
         let ip = own_loopback();
-        let held: Vec<_> = (0..2 * count).map(|_| TcpListener::bind((ip, 0))).collect::<io::Result<_>>()?;
+        let held: Vec<_> = (0..3 * count).map(|_| TcpListener::bind((ip, 0))).collect::<io::Result<_>>()?;
         let ports: Vec<_> = held.into_iter().map(|listener| listener.local_addr()).collect::<io::Result<_>>()?;
-        let (clients, peers) = ports.split_at(count);
+        let (clients, ports) = ports.split_at(count);
+        let (listening, relayed) = ports.split_at(count);
+        let peers = if way.is_some() { relayed } else { listening };
+        let mut taps = Vec::new();
+        if let Some(way) = way {
+            for (at, to) in relayed.iter().zip(listening) {
+                taps.push(Tap::at_a_distance(*at, *to, way).await);
+            }
+        }
         let everyone =
             peers.iter().enumerate().map(|(n, at)| format!("e{n}=http://{at}")).collect::<Vec<_>>().join(",");
         let start = |(n, (client, peer)): (usize, (&SocketAddr, &SocketAddr))| {
@@ -95,7 +110,7 @@ impl Etcd {
                 format!("--data-dir={}/e{n}", dir.path().display()),
                 format!("--listen-client-urls=http://{client}"),
                 format!("--advertise-client-urls=http://{client}"),
-                format!("--listen-peer-urls=http://{peer}"),
+                format!("--listen-peer-urls=http://{}", listening[n]),
                 format!("--initial-advertise-peer-urls=http://{peer}"),
                 format!("--initial-cluster={everyone}"),
                 "--log-level=error".to_owned(),
@@ -109,7 +124,7 @@ impl Etcd {
             member
         };
         let members = clients.iter().zip(peers).enumerate().map(start).collect();
-        let etcd = Self { members, clients: clients.to_vec(), dir };
+        let etcd = Self { members, clients: clients.to_vec(), _taps: taps, dir };
         etcd.targets().await;
         Ok(etcd)
     }

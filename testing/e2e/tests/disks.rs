@@ -63,20 +63,20 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_reads() {
     assert_eq!(cluster.nodes[0].process.pid(), process, "the node recovers without a restart");
 }
 
-/// The state engine writes and merges tables on a separate thread, and reports a failure only afterwards. Merging
-/// temporarily doubles the space of the tables, so a node can reach this state by itself.
+/// Another program can take the last bytes between two measurements.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_table_that_does_not_fit_causes_no_damage() {
+async fn a_value_that_does_not_fit_causes_no_damage() {
     let (disk, mut cluster) = alone().await;
     let process = cluster.nodes[0].process.pid();
     let long = "x".repeat(900_000);
     let failed = until(2 * SOON, async || {
-        // More than the engine keeps in memory, so that it starts to write a table.
         for n in 0..3 {
             until(SOON, async || is_taken(put(&cluster, &format!("long/{n}"), &long).await).then_some(())).await?;
         }
         disk.fill(0);
+        // The log has space in its segment, and the node has not measured the disk yet.
+        put(&cluster, "long/3", &long).await;
         let stopped =
             async || cluster.nodes[0].process.has_logged("nothing is applied until there is space").then_some(());
         let failed = until(Duration::from_secs(1), stopped).await;
@@ -85,12 +85,7 @@ async fn a_table_that_does_not_fit_causes_no_damage() {
         }
         failed
     });
-    assert_eq!(
-        failed.await,
-        Some(()),
-        "the engine did not try to write a table to the full disk: {:?}",
-        disk.fault_counts()
-    );
+    assert_eq!(failed.await, Some(()), "the engine did not try to write to the full disk: {:?}", disk.fault_counts());
     let full = until(SOON, async || cluster.nodes[0].status(&cluster.http).await.filter(|status| status.disk.full));
     assert!(full.await.is_some(), "the node reports a full disk");
     assert_eq!(put(&cluster, "meanwhile", "?").await, 507);
@@ -401,12 +396,23 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_table_that_cannot_be_synced_stops_the_node() {
+    a_failed_sync_stops_the_node("tables").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn values_that_cannot_be_synced_stop_the_node() {
+    a_failed_sync_stops_the_node("values").await;
+}
+
+async fn a_failed_sync_stops_the_node(folder: &'static str) {
     let (disk, mut cluster) = alone().await;
     let long = "x".repeat(100_000);
     for n in 0..12 {
         assert_eq!(put(&cluster, &format!("long/{n}"), &long).await, 201);
     }
-    disk.trouble(|trouble| trouble.sync_fails_once = Some("tables"));
+    disk.trouble(|trouble| trouble.sync_fails_once = Some(folder));
+    put(&cluster, "last", &long).await;
     // The engine writes its memory to a table when it is idle, and also under load.
     let ended = until(2 * SOON, async || {
         if disk.fault_counts().failed_syncs > 0 {

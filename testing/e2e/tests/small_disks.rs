@@ -43,10 +43,10 @@ async fn delete(cluster: &Cluster, key: &str) -> u16 {
     call.within(Duration::from_secs(10)).send().await.unwrap().status
 }
 
-fn table_bytes(cluster: &Cluster, folder: &str) -> u64 {
-    let path = cluster.nodes[0].dir().join(folder).join("1/tables");
-    let tables = std::fs::read_dir(path).unwrap();
-    tables.filter_map(|table| Some(table.ok()?.metadata().ok()?.len())).sum()
+fn value_bytes(cluster: &Cluster, folder: &str) -> u64 {
+    let engine = cluster.nodes[0].dir().join(folder).join("1");
+    let files = ["tables", "values"].into_iter().flat_map(|part| std::fs::read_dir(engine.join(part)).unwrap());
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,10 +158,14 @@ async fn write_and_delete(space: &str, folder: &str) {
     for number in 0..60 {
         assert_eq!(delete(&cluster, &format!("{space}/{number}")).await, 200);
     }
-    let left = eventually("the tables are merged", 2 * SOON, async || {
-        let left = table_bytes(&cluster, folder);
-        (left < 5 * MB as u64).then_some(left)
+    if space == "kv" {
+        cluster.client().compact(cluster.status(0).await.revision).await.unwrap();
+    }
+    // The open file of the value log stays, and the last segment of the history keeps its values.
+    let left = eventually("the space is freed", 2 * SOON, async || {
+        let left = value_bytes(&cluster, folder);
+        (left < 15 * MB as u64).then_some(left)
     })
     .await;
-    figure("bytes of tables after 60 MB were deleted", &left.to_string());
+    figure("bytes of tables and values after 60 MB were deleted", &left.to_string());
 }

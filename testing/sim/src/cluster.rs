@@ -164,7 +164,7 @@ impl Cluster {
         }
         let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
         flags.snapshot_every.0 = SNAPSHOT_EVERY;
-        flags.log_keep.0 = SEGMENT;
+        flags.log_keep = Some(muster_api::quantity::Size(SEGMENT));
         flags
     }
 

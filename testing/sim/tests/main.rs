@@ -2,6 +2,7 @@
 #![cfg(simulated)]
 
 mod crash_points;
+mod distance;
 mod evidence;
 mod heartbeats;
 mod layouts;

@@ -38,7 +38,7 @@ fn slow_syncs_depose_no_leader() {
 #[test]
 fn slow_disks_elect_a_leader_within_10_s() {
     // The number of nodes, the delay of their syncs, and whether one of the followers has a fast disk.
-    let cases = [(3, 150, false), (3, 400, false), (5, 400, false), (3, 400, true), (5, 400, true)];
+    let cases = [(3, 150, false), (3, 500, false), (5, 500, false), (3, 500, true), (5, 500, true)];
     for (seed, (count, delay, has_fast_disk)) in (1..).zip(cases) {
         for power_fails in [false, true] {
             let mut cluster = start_cluster(seed, count);

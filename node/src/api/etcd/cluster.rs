@@ -1,7 +1,7 @@
 //! The services `Cluster`, `Maintenance` and `Health`.
 
 use std::borrow::Cow;
-use std::ops::ControlFlow::{Break, Continue};
+use std::ops::ControlFlow::Continue;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -26,8 +26,6 @@ pub(super) const MEMBERS_JOIN: Status = Status {
         "Muster's nodes join and announce their addresses by themselves; start the node with --join or --registry-address",
     ),
 };
-/// A hash reads all keys.
-const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a watch of the health looks at it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -132,15 +130,14 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
     let revision = (request.revision > 0).then_some(request.revision as u64);
     let hash = move |reader: &Reader| {
         let mut hasher = crc32fast::Hasher::new();
-        let mut hashed = Ok(());
-        reader.moment(revision)?.scan(&Keys::ALL, None, |key, found| {
-            hashed = postcard::to_stdvec(&(key, found)).map(|bytes| hasher.update(&bytes));
-            if hashed.is_ok() { Continue(()) } else { Break(()) }
+        let unencodable = |error| ReadError::Storage(format!("a key cannot be encoded: {error}"));
+        reader.moment(revision)?.scan(&Keys::ALL, None, |row| {
+            hasher.update(&postcard::to_stdvec(&(row.key, row.read()?)).map_err(unencodable)?);
+            Ok(Continue(()))
         })?;
-        hashed.map_err(|error| ReadError::Storage(format!("a key cannot be encoded: {error}")))?;
         Ok(hasher.finalize())
     };
-    let reading = call.app.keyspace.read(revision, Freshness::default(), HASH_TIMEOUT, hash).await?;
+    let reading = call.scan(revision, Freshness::default(), hash).await?;
     call.app.gate.allow(&call.caller, Level::Root)?;
     Ok(HashResponse {
         header: call.header(reading.revision),

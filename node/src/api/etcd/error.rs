@@ -98,7 +98,7 @@ impl From<ReadError> for Status {
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
             ReadError::TooLarge(why) => Self::new(Code::ResourceExhausted, why),
-            ReadError::Overloaded => Self::OVERLOADED,
+            ReadError::Overloaded | ReadError::Interrupted => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,
             ReadError::TooStale(_) => Self::TIMEOUT,
             ReadError::NotReady(why) => unavailable(&why),

@@ -116,7 +116,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     allow_reads()?;
     let (response, revision) = if txn.only_reads() {
         let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, reader);
-        let reading = Box::pin(keyspace.read(None, call.freshness(!linearizable), call.timeout, read)).await?;
+        let reading = Box::pin(call.scan(None, call.freshness(!linearizable), read)).await?;
         call.app.gate.allow_operation(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {

@@ -42,7 +42,8 @@ use uuid::Uuid;
 
 use super::AppState;
 use super::gate::{Caller, Level};
-use crate::model::Freshness;
+use crate::model::{Freshness, ReadError, Reading};
+use crate::storage::state::Reader;
 
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
 pub(super) const VERSION: &str = "3.6.0";
@@ -336,6 +337,19 @@ fn short(id: Uuid) -> u64 {
 }
 
 impl Call {
+    /// Reads from one snapshot. The wait for freshness has the usual limit, and the scan has only the client's deadline.
+    async fn scan<T: Send + 'static>(
+        &self,
+        revision: Option<u64>,
+        freshness: Freshness,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Result<Reading<T>, Status> {
+        let keyspace = &self.app.keyspace;
+        keyspace.prepare_read(revision, freshness, Instant::now() + self.timeout).await?;
+        let scanned = tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), keyspace.scan(read)).await;
+        Ok(scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))??)
+    }
+
     fn header(&self, revision: u64) -> Option<Header> {
         let view = &self.app.admin.view;
         let cluster_id = view.cluster_id().map_or(0, short);

@@ -3,8 +3,9 @@
 //! The node filters by revisions, then sorts, then applies the limit. `count` is that of the whole range.
 //!
 //! A long response in the order of the keys needs the memory of one piece. A first pass measures it, because gRPC sends
-//! the length first. Then the node reads it piece by piece at the same revision. Once it has begun, neither a
-//! compaction nor other clients can end it: it holds the history of that revision, and the memory of one piece.
+//! the length first. That pass reads no large value. Then the node reads the response piece by piece at the same
+//! revision. Once it has begun, neither a compaction nor other clients can end it: it holds the history of that
+//! revision, and the memory of one piece.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -23,7 +24,7 @@ use prost::Message;
 use super::{Call, Reply};
 use crate::model::keys::Span;
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
-use crate::storage::state::{Hold, Moment, Reader};
+use crate::storage::state::{Hold, KeyRow, Moment, Reader};
 
 /// 2 MiB: a longer response is sent in pieces of this size.
 const PIECE: usize = 2 << 20;
@@ -126,7 +127,7 @@ async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64),
     let counts = call.app.etcd.counts.clone();
     let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
     let freshness = call.freshness(query.request.serializable);
-    let reading = call.app.keyspace.read(query.revision(), freshness, call.timeout, read).await?;
+    let reading = call.scan(query.revision(), freshness, read).await?;
     call.app.gate.allow_read(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
     Ok((
@@ -158,17 +159,17 @@ fn pieces(
             let read = move |reader: &Reader| {
                 let mut kvs = Vec::new();
                 let mut bytes = 0;
-                reader.held(revision)?.scan(&own.keys, after.as_deref(), |key, found| {
-                    if own.selects(&found) {
-                        let kv = own.shown(key_value(Bytes::copy_from_slice(key), found));
+                reader.held(revision)?.scan(&own.keys, after.as_deref(), |row| {
+                    if own.selects(&row.without_value()) {
+                        let kv = load(row, !own.request.keys_only)?;
                         bytes += size(&kv);
                         kvs.push(kv);
                     }
-                    if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) }
+                    Ok(if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) })
                 })?;
                 Ok(kvs)
             };
-            let kvs = call.app.keyspace.read(Some(revision), Freshness::default(), call.timeout, read).await?.data;
+            let kvs = call.scan(Some(revision), Freshness::default(), read).await?.data;
             call.app.gate.allow_read(&call.caller, &query.keys)?;
             let after = kvs.last().ok_or(Status::COMPACTED)?.key.clone();
             let left = left - kvs.len();
@@ -242,21 +243,22 @@ impl Query {
         let mut response = RangeResponse::default();
         let mut rest = Rest::default();
         let mut bytes = 0;
-        moment.scan(&self.keys, None, |key, found| {
+        moment.scan(&self.keys, None, |row| {
             response.count += 1;
-            if self.selects(&found) && !response.more {
-                let kv = self.shown(key_value(Bytes::copy_from_slice(key), found));
+            if !response.more && self.selects(&row.without_value()) {
                 if response.kvs.len() + rest.keys == self.limit() {
                     response.more = true;
                 } else if bytes < piece {
+                    let kv = load(row, !self.request.keys_only)?;
                     bytes += size(&kv);
                     response.kvs.push(kv);
                 } else {
                     rest.keys += 1;
-                    rest.bytes += size(&kv);
+                    let value_len = if self.request.keys_only { 0 } else { row.value_len() };
+                    rest.bytes += field_size(load(row, false)?.encoded_len() + field_size(value_len));
                 }
             }
-            if response.more && known.is_some() { Break(()) } else { Continue(()) }
+            Ok(if response.more && known.is_some() { Break(()) } else { Continue(()) })
         })?;
         response.count = known.unwrap_or(response.count);
         if response.more
@@ -277,18 +279,17 @@ impl Query {
             response.kvs.truncate(self.limit());
             response.kvs.iter().map(held).sum()
         };
-        moment.scan(&self.keys, None, |key, found| {
+        moment.scan(&self.keys, None, |row| {
             response.count += 1;
-            if self.selects(&found) {
-                let kv = key_value(Bytes::copy_from_slice(key), found);
-                let kv = if self.request.sort_target == SortTarget::VALUE { kv } else { self.shown(kv) };
+            if self.selects(&row.without_value()) {
+                let kv = load(row, !self.request.keys_only || self.request.sort_target == SortTarget::VALUE)?;
                 bytes += held(&kv);
                 response.kvs.push(kv);
             }
             if response.kvs.len() / 2 > self.limit() {
                 bytes = keep_first(&mut response);
             }
-            if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) }
+            Ok(if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) })
         })?;
         if bytes > MAX_AT_ONCE {
             return Err(too_large());
@@ -307,9 +308,9 @@ impl Counts {
         let nearest = self.0.lock().iter().filter(fits).map(|old| (old.span.start.clone(), old.count)).max();
         let Some((earlier, mut count)) = nearest.filter(|_| !Span::of(keys).is_empty()) else { return Ok(None) };
         if earlier < start {
-            moment.scan(&Keys::Range { start: earlier, end: Some(start) }, None, |_, _| {
+            moment.scan(&Keys::Range { start: earlier, end: Some(start) }, None, |_| {
                 count -= 1;
-                Continue(())
+                Ok(Continue(()))
             })?;
         }
         Ok(Some(count))
@@ -338,6 +339,11 @@ pub(super) fn keys(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
     }
 }
 
+fn load(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
+    let found = if with_value { row.read()? } else { row.without_value() };
+    Ok(key_value(Bytes::copy_from_slice(row.key), found))
+}
+
 pub(super) fn key_value(key: Bytes, found: Versioned) -> KeyValue {
     KeyValue {
         key,
@@ -363,7 +369,12 @@ pub(crate) fn versioned(kv: KeyValue) -> Versioned {
 
 /// The bytes that a key adds to a response in protobuf.
 fn size(kv: &KeyValue) -> usize {
-    1 + prost::length_delimiter_len(kv.encoded_len()) + kv.encoded_len()
+    field_size(kv.encoded_len())
+}
+
+/// The bytes of a field of protobuf with this much content. An empty field is left out.
+fn field_size(content: usize) -> usize {
+    if content == 0 { 0 } else { 1 + prost::length_delimiter_len(content) + content }
 }
 
 /// The bytes that a key takes in memory.

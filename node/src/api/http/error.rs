@@ -297,7 +297,7 @@ impl From<ReadError> for ApiError {
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
             ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
-            ReadError::Overloaded => Self::new(ErrorCode::Overloaded, message),
+            ReadError::Overloaded | ReadError::Interrupted => Self::new(ErrorCode::Overloaded, message),
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
             ReadError::NotReady(_) => Self::new(ErrorCode::NotReady, message),

@@ -119,7 +119,8 @@ pub(super) async fn post(
         }
     };
     let left = |_| Err(Status::new(Code::Canceled, "the client has closed the connection"));
-    let answered = match waits_for_lock(method) {
+    let scans = matches!(method, Method::Range | Method::RangeStream | Method::Hash | Method::HashKv);
+    let answered = match scans || waits_for_lock(method) {
         true => unless_left(request, answered).await.unwrap_or_else(left),
         false => answered.await,
     };

@@ -125,6 +125,11 @@ pub enum TxnError {
 }
 
 impl Compare {
+    /// Whether [`Self::holds`] looks at the value.
+    pub fn needs_value(&self) -> bool {
+        matches!(self.field, Field::Value(_))
+    }
+
     /// Whether it holds for one key; `None`: for an absent key.
     pub fn holds(&self, found: Option<&Versioned>) -> bool {
         let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);

@@ -258,6 +258,7 @@ struct Sent<Q: Request> {
     answer: AnswerTo<Q>,
     /// The request itself, if it may be sent a second time.
     again: Option<Q>,
+    at: Instant,
 }
 
 type Unanswered<Q> = BTreeMap<u64, Sent<Q>>;
@@ -325,6 +326,7 @@ where
     let mut dialling: Option<BoxFuture<'d, Result<S, ConnectError>>> = None;
     let mut next = VecDeque::from(requests);
     let mut arrived = Vec::new();
+    let mut fastest_response: Option<Duration> = None;
     // The frames that are being sent, when that began, and when the peer last took some of them.
     let mut out = BytesMut::new();
     let mut began = Instant::now();
@@ -346,12 +348,14 @@ where
             if unanswered.is_empty() {
                 lateness = Lateness::since(began);
             }
-            unanswered.insert(number, Sent { answer, again: request.is_repeatable().then_some(request) });
+            unanswered.insert(number, Sent { answer, again: request.is_repeatable().then_some(request), at: began });
             number += 1;
         }
         let sending = !out.is_empty();
         // While a request is being sent, no response is late: the peer shows by what it takes that it is there.
         let owes = !unanswered.is_empty() && !sending;
+        // A distant peer is not late before a round trip has passed.
+        let late_after = heartbeat.max((fastest_response.unwrap_or_default() * 3 / 2).min(PING_TIMEOUT / 2));
         tokio::select! {
             // Responses come first. After a pause of this process, they may be there although their time is over.
             biased;
@@ -359,6 +363,8 @@ where
                 Some((number, response)) => {
                     lateness = Lateness::since(Instant::now());
                     dialling = None;
+                    let took = unanswered.get(&number).map(|sent| sent.at.elapsed());
+                    fastest_response = fastest_response.into_iter().chain(took).min();
                     pass_on(unanswered, number, response);
                     while let Some((number, response)) = reader.take()? {
                         pass_on(unanswered, number, response);
@@ -382,13 +388,13 @@ where
             }
             () = sleep_until(taken + SILENCE), if sending => return Err(frame::stalled(SILENCE)),
             () = sleep_until(lateness.silent_since + SILENCE), if owes => return Err(silent()),
-            () = sleep_until(lateness.silent_since + heartbeat), if owes && !lateness.pinged => {
+            () = sleep_until(lateness.silent_since + late_after), if owes && !lateness.pinged => {
                 lateness.pinged = true;
                 frame::put(&mut out, PING, &Q::ping())?;
                 began = Instant::now();
                 taken = Instant::now();
             }
-            () = sleep_until(lateness.dialled.unwrap_or(lateness.silent_since) + heartbeat * 2),
+            () = sleep_until(lateness.dialled.unwrap_or(lateness.silent_since) + late_after * 2),
                 if owes && lateness.pinged && dialling.is_none() =>
             {
                 lateness.dialled = Some(Instant::now());

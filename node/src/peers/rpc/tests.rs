@@ -207,7 +207,7 @@ async fn what_a_replaced_connection_never_answers_is_lost() {
     let (near, _far) = connection();
     let (write, written) = job(Ask::Write);
     let began = Instant::now();
-    let unanswered = Unanswered::<Ask>::from([(0, Sent { answer: write.answer, again: None })]);
+    let unanswered = Unanswered::<Ask>::from([(0, Sent { at: Instant::now(), answer: write.answer, again: None })]);
     wait_for_the_rest(near, unanswered).await;
     assert!(matches!(written.await.unwrap(), Err(RpcError::Lost(_))));
     assert_eq!(began.elapsed(), SILENCE);

@@ -28,6 +28,8 @@ use crate::storage::Storage;
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a peer may take to answer. A live one takes a round trip.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A new connection takes up to four round trips, and the distance of a foreign node is not known.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a voter reports how far it has come. If all nodes restart at once, a rollback of less than that may go
 /// unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -227,7 +229,9 @@ impl Guard {
         let Some(mark) = self.on_disk().await else { return };
         let report = &DiskReport { mark, full: storage.disk().borrow().is_full() };
         join_all(self.replicas().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
-            if let Ok(Answer::Report { full }) = calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT).await {
+            if let Ok(Answer::Report { full }) =
+                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.natural_silence())).await
+            {
                 view.full_disks.note(id, full);
             }
         }))
@@ -331,7 +335,7 @@ impl Guard {
         if !foreign_nodes.are_due(&ids) {
             return;
         }
-        let ask = |id: Uuid| timeout(CALL_TIMEOUT, peers.connect(id, CALL_STREAM));
+        let ask = |id: Uuid| timeout(CONNECT_TIMEOUT, peers.connect(id, CALL_STREAM));
         for answer in join_all(ids.into_iter().map(ask)).await {
             if let Ok(Err(ConnectError::Replaced { by, ago })) = answer {
                 self.handle(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
@@ -379,7 +383,7 @@ impl Guard {
         log.barrier(Box::new(move |result| {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
-        matches!(timeout(CALL_TIMEOUT, synced).await, Ok(Ok(true))).then_some(mark)
+        matches!(timeout(CALL_TIMEOUT.max(view.natural_silence()), synced).await, Ok(Ok(true))).then_some(mark)
     }
 }
 

@@ -9,7 +9,8 @@ use super::Keyspace;
 use crate::model::{Freshness, Keys, Page, PageQuery, ReadError, Reading, Rejection, Versioned};
 use crate::raft::Point;
 use crate::service::watch::Watcher;
-use crate::storage::state::{Hold, Progress, Reader, State, Version};
+use crate::storage::disk_reads::in_time;
+use crate::storage::state::{Hold, Progress, Reader, Version};
 use crate::uptime::Uptime;
 
 impl Keyspace {
@@ -87,17 +88,34 @@ impl Keyspace {
         revision: Option<u64>,
         freshness: Freshness,
         timeout: Duration,
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<Reading<T>, ReadError> {
         let deadline = Instant::now() + timeout;
+        self.prepare_read(revision, freshness, deadline).await?;
+        in_time(deadline, self.scan(read)).await
+    }
+
+    /// The first half of [`Self::read`]: it waits for the revision and the freshness.
+    pub async fn prepare_read(
+        &self,
+        revision: Option<u64>,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<(), ReadError> {
         if let Some(revision) = revision {
             self.wait_for_history(deadline).await?;
             self.catch_up(revision, deadline).await?;
         }
-        self.refresh(freshness, deadline).await?;
+        self.refresh(freshness, deadline).await
+    }
+
+    /// The second half, without a time limit. The scan ends when this future is dropped.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Result<Reading<T>, ReadError> {
         let fresh_at = self.reads.fresh_at();
-        let read = |state: &State| state.reader().and_then(|reader| Ok((read(&reader)?, reader.revision())));
-        let (data, latest) = self.disk.run(deadline, read).await?;
+        let (data, latest) = self.disk.scan(move |reader| Ok((read(reader)?, reader.revision()))).await?;
         Ok(self.reading(data, latest, fresh_at))
     }
 

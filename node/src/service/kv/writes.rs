@@ -13,6 +13,7 @@ use crate::model::{
     Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
+use crate::storage::disk_reads::in_time;
 use crate::storage::state::Reader;
 
 impl Keyspace {
@@ -32,7 +33,7 @@ impl Keyspace {
         let deadline = Instant::now() + timeout;
         if txn.only_reads() {
             self.linearize(deadline).await?;
-            return Ok(self.disk.run(deadline, move |state| state.reader()?.run(&txn)).await?);
+            return Ok(in_time(deadline, self.disk.scan(move |reader| reader.run(&txn))).await?);
         }
         let _hold = self.hold_history(txn.oldest_read());
         let outcome = self.apply_txn(txn.clone(), origin, deadline).await?;
@@ -40,7 +41,7 @@ impl Keyspace {
             let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
             return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
-        self.read_results(outcome.revision, deadline, move |reader| reader.results(&txn, outcome)).await
+        self.read_results(outcome.revision, deadline, move |reader| reader.results(&txn, outcome.clone())).await
     }
 
     /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.
@@ -56,9 +57,9 @@ impl Keyspace {
         &self,
         revision: u64,
         deadline: Instant,
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, WriteError> {
-        let results = self.disk.run(deadline, |state| read(&state.reader()?)).await;
+        let results = in_time(deadline, self.disk.scan(read)).await;
         results.map_err(|error| WriteError::NoResults(revision, error))
     }
 

@@ -95,8 +95,10 @@ impl StoreShared {
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(failed)?;
         synced.await.map_err(|_| closed())?.map_err(failed)?;
+        let engine = self.generation.engine()?;
+        let has_large_row = records.iter().flat_map(|merged| &merged.row).any(|row| engine.values().takes(row.len()));
         // `in_place` moves other tasks to another thread, which costs more than a commit that does not block.
-        if self.generation.engine()?.is_calm() {
+        if engine.is_calm() && !has_large_row && !self.committing.is_locked() {
             self.commit(records)?;
         } else {
             in_place(|| self.commit(records))?;
@@ -145,13 +147,21 @@ impl StoreShared {
     /// The last record of a key contains all earlier ones.
     fn commit(&self, records: &[Merged]) -> Result<(), StateError> {
         let Some(position) = records.last().map(|last| last.entry.position) else { return Ok(()) };
+        let engine = self.generation.engine()?;
+        let _alone = self.committing.lock();
         let mut rows = BTreeMap::new();
         for Merged { key, row, lists, .. } in records {
             rows.extend(lists.iter().cloned());
-            rows.insert(key.0.to_vec(), row.clone());
+            let stored = match row {
+                Some(row) if engine.values().takes(row.len()) => {
+                    Some(engine.separate(row, &self.summarize(&key.0, row)?, &mut rows)?)
+                }
+                _ => row.clone(),
+            };
+            rows.insert(key.0.to_vec(), stored);
         }
         rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(failed)?.into()));
-        self.generation.engine()?.commit(&rows, Some(position))?;
+        engine.commit(&rows, Some(position))?;
         for merged in records {
             self.cache.change(&merged.key.0, merged.row.clone());
         }

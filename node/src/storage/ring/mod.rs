@@ -50,7 +50,7 @@ pub(super) use self::space::RingSpace;
 use super::disk::{DiskMonitor, DiskUser};
 use super::log::Log;
 use super::state::{Cache, Engine, Generation, StateError, Untidy};
-use super::{OpenError, StorageOptions};
+use super::{OpenError, StorageOptions, in_place};
 use crate::memory;
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
@@ -81,6 +81,8 @@ struct StoreShared {
     /// The zero of the clock of [`Recent`].
     recalls_since: Instant,
     waiting: Mutex<Waiting>,
+    /// Held while the rows of records change in the engine.
+    committing: Mutex<()>,
     /// Older deletes are dropped.
     horizon: AtomicU64,
     is_shortening: AtomicBool,
@@ -190,6 +192,7 @@ impl RingStore {
                 untidy: Untidy::default(),
                 recent: Recent::with_limit(Duration::ZERO, memory::fit(MAX_WRITES)),
             }),
+            committing: Mutex::default(),
             horizon: AtomicU64::new(0),
             is_shortening: AtomicBool::new(false),
             has_removed: AtomicBool::new(false),
@@ -239,7 +242,7 @@ impl RingStore {
     /// # Errors
     /// When the disk fails or hangs.
     pub async fn load(&self, key: &RingKey) -> Result<usize, StateError> {
-        if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_tables(&key.0) {
+        if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_disk(&key.0) {
             return Ok(0);
         }
         // The box keeps the future of each request small.
@@ -355,7 +358,12 @@ impl RingStore {
             waiting.batch.push(Merged::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
             waiting.untidy.written += own.size();
-            waiting.untidy.replaced += size as u64;
+            // A flush frees a large record, and a merge frees a small one.
+            if self.shared.generation.engine()?.values().takes(size) {
+                waiting.untidy.written += size;
+            } else {
+                waiting.untidy.replaced += size as u64;
+            }
             waiting.replace(&key, before, after);
             waiting.records.insert(key, (index, own));
         }
@@ -402,13 +410,14 @@ impl RingStore {
     /// When the disk fails.
     pub fn remove(&self, range: HashRange, digest: u64, mut records: Versions) -> Result<(), StateError> {
         let engine = self.shared.generation.engine()?;
+        let _alone = self.shared.committing.try_lock().unwrap_or_else(|| in_place(|| self.shared.committing.lock()));
         let mut waiting = self.shared.waiting.lock();
         if waiting.sum(range).known_digest() != Some(digest) {
             return Ok(());
         }
         records.retain(|key, _| !waiting.records.contains_key(key));
         let rows = records.keys().flat_map(|key| [(listed(key.key()), None), (key.0.to_vec(), None)]);
-        engine.commit(&rows.collect(), engine.flushed())?;
+        engine.amend(&rows.collect())?;
         for (key, digest) in records {
             waiting.replace(&key, digest, 0);
             self.shared.cache.change(&key.0, None);
@@ -454,6 +463,12 @@ impl StoreShared {
 
     fn latest(&self, waiting: &Waiting, key: &RingKey) -> Result<Record, StateError> {
         waiting.records.get(key).map_or_else(|| self.get(key), |(_, record)| Ok(record.clone()))
+    }
+
+    /// The summary for the stub of a large record is its digest. So comparisons of replicas read no large value.
+    fn summarize(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
+        let record = self.parse::<Record<&[u8]>>(row)?.share(row);
+        Ok(RingKey(Bytes::copy_from_slice(name)).digest(&record).to_le_bytes().to_vec().into())
     }
 
     fn parse<'a, R: Deserialize<'a>>(&self, value: &'a [u8]) -> Result<R, StateError> {

@@ -8,7 +8,7 @@ use muster_ring_core::{HashRange, Record};
 
 use super::rows::{LISTED, Listing, key_rows, listed};
 use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
-use crate::storage::state::{Snapshot, StateError};
+use crate::storage::state::{Snapshot, StateError, Stub};
 
 /// The keys of a range, each with the digest of its record.
 pub type Versions = BTreeMap<RingKey, u64>;
@@ -94,6 +94,7 @@ impl RingStore {
                 if bytes > limit {
                     return Ok((records, true));
                 }
+                let value = snapshot.values.resolve(Bytes::from_owner(value))?;
                 bytes += key.len() + value.len();
                 records.push((RingKey(Bytes::copy_from_slice(&key)), shared.parse(&value)?));
             }
@@ -206,7 +207,10 @@ impl StoreShared {
         for row in snapshot.range(&first[..]..&end[..]) {
             let (key, value) = row?;
             let key = RingKey(Bytes::copy_from_slice(&key));
-            let digest = key.digest(&self.parse(&value)?);
+            let digest = match Stub::parse(&value) {
+                Some(stub) => u64::from_le_bytes(self.parse(stub.summary)?),
+                None => key.digest(&self.parse(&value)?),
+            };
             versions.insert(key, digest);
         }
         versions.extend(pending);

@@ -1,12 +1,13 @@
 //! The disk space of the ring: how much it takes and needs, which writes a full disk refuses, and how space is freed.
-#![cfg_attr(simulated, allow(dead_code, reason = "no thread maintains the storage"))]
 
 use std::sync::{Arc, Weak};
 
 use muster_ring_core::Record;
 use parking_lot::Mutex;
 
+use super::rows::KEY;
 use super::{RingStore, StoreShared};
+use crate::model::ClusterVersion;
 use crate::storage::disk::DiskUser;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskSpace, DiskState};
@@ -27,7 +28,7 @@ impl RingSpace {
         *self.store.lock() = Arc::downgrade(&store.shared);
     }
 
-    /// Publishes the space that the next merge needs, and returns the bytes of the log and the tables.
+    /// Publishes the space that the next merge needs, and returns the bytes of all files.
     pub(in crate::storage) fn measure(&self) -> u64 {
         let Some(store) = self.store() else { return 0 };
         store.reserve_merge();
@@ -53,6 +54,27 @@ impl RingSpace {
         untidy.written -= done.written;
         untidy.replaced -= done.replaced;
         Ok(())
+    }
+
+    /// Lets the engine use the formats of a cluster version.
+    pub(in crate::storage) fn allow_formats_of(&self, version: ClusterVersion) {
+        if let Some(store) = self.store()
+            && let Ok(engine) = store.generation.engine()
+        {
+            engine.values().allow_formats_of(version);
+        }
+    }
+
+    /// Converts some large records of older releases, and frees the space of dead ones. Blocks.
+    pub(in crate::storage) fn maintain_values(&self, disk: DiskState) -> Result<(), StateError> {
+        let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
+        store.generation.engine()?.collect_values(disk)?;
+        store.generation.convert_values(
+            disk,
+            KEY,
+            |name, row| store.summarize(name, row),
+            || Ok(store.committing.lock()),
+        )
     }
 
     /// Ends merges, so that the store can soon be closed.

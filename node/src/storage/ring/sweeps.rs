@@ -76,7 +76,7 @@ impl RingStore {
             try_join_all(keys.iter().map(change_key)).await?;
             self.settle().await?;
             let engine = self.shared.generation.engine()?;
-            engine.commit(&due.into_iter().map(|row| (row, None)).collect(), engine.flushed())?;
+            engine.amend(&due.into_iter().map(|row| (row, None)).collect())?;
         }
     }
 }

@@ -27,6 +27,38 @@ fn record(id: u64, value: &str) -> Record {
 }
 
 #[tokio::test]
+async fn large_records_are_converted_compared_and_collected() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let space = RingSpace::default();
+    space.follow(&store);
+    let disk = crate::storage::DiskState { free_bytes: 1 << 40, ..Default::default() };
+    let value_bytes = || store.shared.generation.engine().unwrap().values().bytes();
+    let keys: Vec<RingKey> = (0..40).map(|hash| RingKey::new(hash, b"k")).collect();
+    let mut large = record(1, &"v".repeat(1_000));
+    for key in &keys {
+        if key.hash() == 20 {
+            space.allow_formats_of(crate::model::ClusterVersion::NEWEST);
+        }
+        store.merge(key.clone(), &large).unwrap().await.unwrap();
+    }
+    (0..10).for_each(|_| space.maintain_values(disk).unwrap());
+    assert!(value_bytes() > 40_000);
+    let digests = keys.iter().map(|key| (key.clone(), key.digest(&large))).collect();
+    assert_eq!(store.versions(HashRange::of(0, 4096)).await, Ok(digests));
+    let all = Vec::from_iter(keys.iter().map(|key| (key.clone(), large.clone())));
+    assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0, all);
+
+    large.write(write(2, 50, None)).unwrap();
+    join_all(keys[1..].iter().map(|key| store.merge(key.clone(), &large).unwrap())).await;
+    store.shared.purge_log().unwrap();
+    space.maintain_values(disk).unwrap();
+    assert!(value_bytes() < 10_000);
+    store.close().await;
+    assert_eq!(open(dir.path()).get(&keys[0]).unwrap(), all[0].1);
+}
+
+#[tokio::test]
 async fn deletes_are_forgotten_behind_the_horizon() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

@@ -4,12 +4,13 @@
 //!  0  u32  length of all that follows the first eight bytes
 //!  4  u32  checksum (CRC-32) of that
 //!  8  u64  number of the frame, from 0
-//! 16  u8   kind: 0 head, 1 rows, 2 end, 3 events
+//! 16  u8   kind: 0 head, 1 rows, 2 end, 3 events, 4 values
 //! 17       content
 //!
 //! head     "MUSTRSNP", u16 format version
 //! rows     each u32 length of the key, u32 length of the value, key, value; in the order of the keys
 //! events   u64 address, u64 revision after which they begin, whole records of the event log
+//! values   like rows, with the u64 address in the value log as the key; in the order of the addresses
 //! end      u64 number of rows
 //! ```
 
@@ -17,7 +18,9 @@ use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
 /// The format of the frames. At cluster version 0, release 3.4 sends the same frames under a lower number.
-pub(super) const VERSION: u16 = 4;
+pub(super) const VERSION: u16 = 5;
+/// The format of a snapshot without a value log, which release 3.6 can read.
+pub(super) const WITHOUT_VALUES: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;
@@ -31,6 +34,8 @@ pub(super) enum Frame<'a> {
     Rows(&'a [u8]),
     /// Records of the event log.
     Events(Start, &'a [u8]),
+    /// Values of the value log. The frame may be empty.
+    Values(&'a [u8]),
     /// The last frame, with the number of rows.
     End(u64),
 }
@@ -51,7 +56,12 @@ pub(super) fn begin(number: u64, capacity: usize) -> Vec<u8> {
     start(number, 1, capacity)
 }
 
-/// Adds a row to a frame of rows.
+/// Starts a frame of values.
+pub(super) fn begin_values(number: u64) -> Vec<u8> {
+    start(number, 4, 0)
+}
+
+/// Adds a row or a value to a frame.
 pub(super) fn add_row(frame: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     frame.extend_from_slice(&(key.len() as u32).to_le_bytes());
     frame.extend_from_slice(&(value.len() as u32).to_le_bytes());
@@ -122,6 +132,7 @@ pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> 
         3 if content.len() > 16 => {
             Ok(Frame::Events(Start { address: u64_at(content, 0), after: u64_at(content, 8) }, &content[16..]))
         }
+        4 => Ok(Frame::Values(content)),
         _ => Err(FrameError::Malformed),
     }
 }

@@ -18,7 +18,10 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 
 use super::log::free_bytes;
-use super::state::{APPLIED, Contents, EventLog, Generation, RowIter, Snapshot, Start, StateError, applied, records};
+use super::state::{
+    APPLIED, Contents, EventLog, Generation, LiveValues, RowIter, Search, SequentialReader, Snapshot, Start,
+    StateError, ValueReceiver, applied, records,
+};
 use super::{Position, RESERVE};
 
 mod frame;
@@ -63,6 +66,8 @@ pub struct SnapshotReader {
     left: Option<(Slice, Slice)>,
     /// The events, and the start of those that were not sent yet.
     history: Option<(Contents, Start)>,
+    /// The values that were not sent yet.
+    values: Option<(LiveValues, SequentialReader)>,
     frames: u64,
     count: u64,
     bytes: u64,
@@ -81,6 +86,7 @@ enum Stage {
 pub struct SnapshotWriter {
     dir: PathBuf,
     events: Arc<EventLog>,
+    values: ValueReceiver,
     /// The address after the events so far, if there were any.
     events_end: Option<u64>,
     /// Bytes that the writer leaves free on the disk.
@@ -123,9 +129,13 @@ impl SnapshotView {
     /// Reads it from the beginning.
     pub fn reader(&self) -> Result<SnapshotReader, StateError> {
         let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
-        let history = self.history.as_ref().map(|history| start(history).ok_or_else(incomplete)).transpose()?;
+        let history =
+            self.history.as_ref().map(|history| start(history).ok_or_else(StateError::damaged_history)).transpose()?;
         let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
+        let events = history.as_ref().map(|(events, _)| events.clone()).unwrap_or_default();
+        let values = (LiveValues::new(self.snapshot.clone(), events)?, self.snapshot.values.clone().in_order());
         Ok(SnapshotReader {
+            values: (self.snapshot.values_end()? > 0).then_some(values),
             history,
             rows: self.snapshot.range(..),
             left: None,
@@ -145,7 +155,7 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head(frame::VERSION)
+                frame::head(if self.values.is_some() { frame::VERSION } else { frame::WITHOUT_VALUES })
             }
             Stage::Rows => match self.data_frame()? {
                 Some(frame) => frame,
@@ -168,17 +178,40 @@ impl SnapshotReader {
         }
     }
 
-    /// Bytes of the tables and the history, at least 1.
+    /// Bytes of the tables, the value log and the history, at least 1.
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes
     }
 
-    /// The next frame of events. After the last event, the next frame of rows.
+    /// The next frame of values, or else of events, or else of rows.
     fn data_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        if let Some(frame) = self.values_frame()? {
+            return Ok(Some(frame));
+        }
         match self.events_frame()? {
             Some(frame) => Ok(Some(frame)),
             None => self.rows_frame(),
         }
+    }
+
+    fn values_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        let Some((live, reader)) = &mut self.values else { return Ok(None) };
+        let mut frame = frame::begin_values(self.frames);
+        while frame.len() < FRAME {
+            match live.step()? {
+                Search::Found(pointer) => {
+                    frame::add_row(&mut frame, &pointer.address.to_le_bytes(), &reader.read(pointer)?);
+                    self.bytes += u64::from(pointer.length);
+                }
+                // During a long search, empty frames tell the receiver that the sender is alive.
+                Search::Continues => break,
+                Search::Done => {
+                    self.values = None;
+                    break;
+                }
+            }
+        }
+        Ok(Some(frame::seal(frame)))
     }
 
     fn events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
@@ -186,8 +219,8 @@ impl SnapshotReader {
             return Ok(None);
         };
         let start = *next;
-        let bytes = events.read(next.address, FRAME)?.ok_or_else(incomplete)?;
-        let last = records(&bytes, start.address).last().flatten().ok_or_else(incomplete)?;
+        let bytes = events.read(next.address, FRAME)?.ok_or_else(StateError::damaged_history)?;
+        let last = records(&bytes, start.address).last().flatten().ok_or_else(StateError::damaged_history)?;
         *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
         self.bytes += bytes.len() as u64;
         Ok(Some(frame::events(self.frames, start, &bytes)))
@@ -217,6 +250,7 @@ impl SnapshotReader {
 impl SnapshotWriter {
     pub(super) fn new(generation: Generation) -> Result<Self, StateError> {
         let events = generation.engine()?.events().clone();
+        let values = generation.engine()?.values().receive();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
         let dir = generation.dir.clone();
         let thread = std::thread::Builder::new().name("snapshot-in".to_owned());
@@ -224,6 +258,7 @@ impl SnapshotWriter {
         Ok(Self {
             dir,
             events,
+            values,
             events_end: None,
             // The state in use needs that space.
             spared: RESERVE,
@@ -258,6 +293,9 @@ impl SnapshotWriter {
         let applied = applied(&generation)?;
         self.events.sync().map_err(|error| refused(&error.to_string()))?;
         self.events.open(applied.history.unwrap_or_default()).map_err(|error| refused(&error.to_string()))?;
+        let engine = generation.engine()?;
+        self.values.finish(engine.snapshot().values_end()?).map_err(|error| refused(&error.to_string()))?;
+        engine.open_values().map_err(|error| refused(&error.to_string()))?;
         Ok(StagedSnapshot { generation, applied: applied.position })
     }
 
@@ -301,12 +339,17 @@ impl SnapshotWriter {
                 let appended = self.events.append(start, Bytes::copy_from_slice(content));
                 appended.and_then(|()| self.events.sync_beyond(UNSYNCED)).map_err(|error| refused(&error.to_string()))
             }
+            Frame::Values(content) if number > 0 => frame::rows(content).try_for_each(|value| {
+                let (address, value) = value.map_err(|error| refused(&error.to_string()))?;
+                let address = address.try_into().map_err(|_| refused("a value in it has no address"))?;
+                self.values.add(u64::from_le_bytes(address), value).map_err(|error| refused(&error.to_string()))
+            }),
             Frame::End(rows) if number > 0 && rows == self.count => {
                 self.ended = true;
                 Ok(())
             }
             Frame::End(rows) if number > 0 => Err(refused(&format!("it has {} rows instead of {rows}", self.count))),
-            Frame::Head(_) | Frame::Rows(_) | Frame::Events(..) | Frame::End(_) => {
+            Frame::Head(_) | Frame::Rows(_) | Frame::Events(..) | Frame::Values(_) | Frame::End(_) => {
                 Err(refused("a frame came out of place"))
             }
         }
@@ -333,10 +376,6 @@ fn ingest(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generati
         Ok(())
     })?;
     Ok(generation)
-}
-
-fn incomplete() -> StateError {
-    StateError("the history of this node is damaged; `muster compact --all` drops it".to_owned())
 }
 
 fn refused(why: &str) -> StateError {

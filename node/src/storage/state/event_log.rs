@@ -12,6 +12,8 @@
 //! - The engine syncs the log before it writes a table. So after a crash the log may be ahead of the state, but never
 //!   behind. [`EventLog::open`] cuts it, and the raft log replays the rest.
 //! - A compaction deletes whole segments.
+//! - A record *pins* the large value that it has replaced: the value log must keep that. So all sizes here include the
+//!   pinned bytes.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -25,6 +27,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::rows::History;
+use super::values::separated_len;
 use super::{StateError, record};
 use crate::storage::OpenError;
 use crate::storage::log::{create_dir, sync_dir};
@@ -33,6 +36,8 @@ use crate::storage::log::{create_dir, sync_dir};
 pub(super) const SEGMENT: u64 = if cfg!(any(test, simulated)) { 16 << 10 } else { 4 << 20 };
 /// Chunks are written once they have 512 KiB. As many stay in memory afterwards, for watches that are a little behind.
 const TOGETHER: u64 = SEGMENT / 8;
+/// Files stay open until they are synced.
+const MAX_UNSYNCED_FILES: usize = 16;
 
 /// The event log of one engine.
 #[derive(Debug)]
@@ -56,6 +61,12 @@ pub(in crate::storage) struct Contents {
     recent: VecDeque<(Start, Bytes)>,
     written: u64,
     end: u64,
+    /// The bytes that the records before `written` have pinned, including deleted records.
+    pinned_by_written: u64,
+    /// The same sum for all records.
+    pinned: u64,
+    /// The last revision whose events need the value log.
+    last_with_stub: u64,
 }
 
 /// The start of a segment or a chunk.
@@ -66,10 +77,12 @@ pub(in crate::storage) struct Start {
     pub(in crate::storage) after: u64,
 }
 
-/// A file. Its name is its [`Start`].
+/// A file. Its name has its [`Start`] and `pinned_before`.
 #[derive(Debug)]
 struct Segment {
     start: Start,
+    /// The bytes that all earlier records have pinned.
+    pinned_before: u64,
     path: PathBuf,
     /// The file is deleted after its last reader.
     doomed: AtomicBool,
@@ -101,7 +114,7 @@ impl EventLog {
         let io = |error| OpenError::io("open", &self.dir, error);
         let mut segments = list(&self.dir).map_err(io)?;
         let ahead = segments.split_off(segments.partition_point(|segment| segment.start.address < history.end));
-        let mut contents = Contents { segments, recent: VecDeque::new(), written: history.end, end: history.end };
+        let mut contents = Contents { segments, written: history.end, end: history.end, ..Contents::default() };
         let compacted = contents.split_before(history.oldest_event());
         if contents.find(history.oldest_event()).is_none() {
             return Err(OpenError::damaged(&self.dir, 0, "the oldest segment of the history is missing"));
@@ -124,6 +137,11 @@ impl EventLog {
             let removed = ahead.iter().try_for_each(|segment| fs::remove_file(&segment.path));
             removed.and_then(|()| sync_dir(&self.dir)).map_err(io)?;
         }
+        if let Some(last) = contents.segments.back().cloned() {
+            contents.pinned = last.pinned_before;
+            contents.count_stubs(&fs::read(&last.path).map_err(io)?);
+            contents.pinned_by_written = contents.pinned;
+        }
         delete(compacted);
         *self.contents.lock() = contents;
         *self.synced.lock() = history.end;
@@ -142,6 +160,7 @@ impl EventLog {
             contents.written = start.address;
         }
         contents.end = start.address + records.len() as u64;
+        contents.count_stubs(&records);
         contents.recent.push_back((if start.address == 0 { Start::default() } else { start }, records));
         Ok(())
     }
@@ -149,21 +168,21 @@ impl EventLog {
     /// Whether [`Self::append`] will not touch the disk.
     pub(super) fn is_calm(&self) -> bool {
         let contents = self.contents.lock();
-        contents.end - contents.written < TOGETHER
+        (contents.end - contents.written) + (contents.pinned - contents.pinned_by_written) < TOGETHER
     }
 
     /// Writes all chunks to the last segment, or to a new one.
     fn write(&self) -> io::Result<()> {
         let mut unsynced = self.writer.lock();
-        let (chunks, last): (Vec<_>, _) = {
+        let (chunks, last, pinned): (Vec<_>, _, _) = {
             let contents = self.contents.lock();
             let chunks = contents.recent.iter().filter(|(start, _)| start.address >= contents.written);
-            (chunks.cloned().collect(), contents.segments.back().cloned())
+            (chunks.cloned().collect(), contents.segments.back().cloned(), contents.pinned_by_written..contents.pinned)
         };
         let Some((start, _)) = chunks.first() else { return Ok(()) };
         let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
-        let last = last.filter(|last| start.address - last.start.address < SEGMENT);
-        let segment = last.unwrap_or_else(|| Segment::new(&self.dir, *start));
+        let last = last.filter(|last| last.size_until(start.address, pinned.start) < SEGMENT);
+        let segment = last.unwrap_or_else(|| Segment::new(&self.dir, *start, pinned.start));
         self.once(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 // If the data dir was deleted, no part of it may be created again.
@@ -181,6 +200,7 @@ impl EventLog {
             contents.segments.push_back(segment);
         }
         contents.written += bytes.len() as u64;
+        contents.pinned_by_written = pinned.end;
         let keep_from = contents.written.saturating_sub(TOGETHER);
         while contents.recent.pop_front_if(|(start, _)| start.address < keep_from).is_some() {}
         Ok(())
@@ -198,7 +218,7 @@ impl EventLog {
         let (files, end) = {
             let mut unsynced = self.writer.lock();
             let end = self.contents.lock().written;
-            if end - *synced <= bytes {
+            if end - *synced <= bytes && unsynced.len() <= MAX_UNSYNCED_FILES {
                 return Ok(());
             }
             (std::mem::take(&mut *unsynced), end)
@@ -237,7 +257,8 @@ impl EventLog {
 
     /// Whether the events of `revision` and later can be read without the disk.
     pub(super) fn is_in_memory(&self, revision: u64) -> bool {
-        self.contents.lock().recent.front().is_some_and(|(start, _)| start.after < revision)
+        let contents = self.contents.lock();
+        contents.last_with_stub < revision && contents.recent.front().is_some_and(|(start, _)| start.after < revision)
     }
 
     /// The records as they are now.
@@ -265,15 +286,21 @@ impl EventLog {
     /// The oldest revision to keep so that the segments have at most about `bytes`; `None` if they have no more.
     pub(super) fn revision_keeping(&self, bytes: u64) -> Option<u64> {
         let contents = self.contents.lock();
-        let too_old = contents.segments.partition_point(|segment| contents.end - segment.start.address > bytes);
+        let too_old =
+            contents.segments.partition_point(|segment| segment.size_until(contents.end, contents.pinned) > bytes);
         let first = too_old.min(contents.segments.len().saturating_sub(1));
         (first > 0).then(|| contents.segments[first].start.after + 1)
     }
 
-    /// Bytes of all records.
+    /// Bytes of all records, and of the values that they pin.
     pub(super) fn bytes(&self) -> u64 {
         let contents = self.contents.lock();
-        contents.end - contents.segments.front().map_or(contents.written, |first| first.start.address)
+        contents.end - contents.start() + contents.pinned_bytes()
+    }
+
+    /// Bytes of the values that the records pin.
+    pub(super) fn pinned_bytes(&self) -> u64 {
+        self.contents.lock().pinned_bytes()
     }
 
     /// An error for a record that is not valid.
@@ -291,6 +318,22 @@ impl Contents {
             (1.., _) => Some(self.recent[chunks - 1].0),
             (0, 1..) => Some(self.segments[segments - 1].start),
             (0, 0) => (self.end == 0).then(Start::default),
+        }
+    }
+
+    /// The address of the first record.
+    pub(super) fn start(&self) -> u64 {
+        self.segments.front().map_or(self.written, |first| first.start.address)
+    }
+
+    fn pinned_bytes(&self) -> u64 {
+        self.pinned.saturating_sub(self.segments.front().map_or(0, |first| first.pinned_before))
+    }
+
+    fn count_stubs(&mut self, records: &[u8]) {
+        for record in record::unchecked(records).filter(|record| record.separated_len() > 0) {
+            self.pinned += separated_len(record.previous) as u64;
+            self.last_with_stub = record.at.revision;
         }
     }
 
@@ -325,7 +368,11 @@ impl Contents {
     /// Takes the segments that only have events before `revision`.
     fn split_before(&mut self, revision: u64) -> Vec<Arc<Segment>> {
         let needed = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
-        self.segments.drain(..needed).collect()
+        let taken = self.segments.drain(..needed).collect();
+        // The collector may now drop the values of these records.
+        let first = self.start();
+        self.recent.retain(|(start, _)| start.address >= first);
+        taken
     }
 }
 
@@ -367,9 +414,17 @@ fn damaged(path: &Path, offset: u64) -> StateError {
 }
 
 impl Segment {
-    fn new(dir: &Path, start: Start) -> Arc<Self> {
-        let path = dir.join(format!("{:020}-{}", start.address, start.after));
-        Arc::new(Self { start, path, doomed: AtomicBool::new(false) })
+    fn new(dir: &Path, start: Start, pinned_before: u64) -> Arc<Self> {
+        let name = match pinned_before {
+            0 => format!("{:020}-{}", start.address, start.after),
+            _ => format!("{:020}-{}-{pinned_before}", start.address, start.after),
+        };
+        Arc::new(Self { start, pinned_before, path: dir.join(name), doomed: AtomicBool::new(false) })
+    }
+
+    /// The size of the history from this segment up to an address, before which `pinned` bytes are pinned.
+    fn size_until(&self, address: u64, pinned: u64) -> u64 {
+        address - self.start.address + pinned.saturating_sub(self.pinned_before)
     }
 }
 
@@ -395,12 +450,14 @@ fn list(dir: &Path) -> io::Result<VecDeque<Arc<Segment>>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries?.collect::<io::Result<_>>()?,
     };
-    let start = |entry: &fs::DirEntry| {
+    let parse = |entry: &fs::DirEntry| {
         let name = entry.file_name();
-        let (address, after) = name.to_str()?.split_once('-')?;
-        Some(Start { address: address.parse().ok()?, after: after.parse().ok()? })
+        let (address, rest) = name.to_str()?.split_once('-')?;
+        let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
+        let start = Start { address: address.parse().ok()?, after: after.parse().ok()? };
+        Some(Segment::new(dir, start, pinned.parse().ok()?))
     };
-    let mut starts: Vec<Start> = entries.iter().filter_map(start).collect();
-    starts.sort();
-    Ok(starts.into_iter().map(|start| Segment::new(dir, start)).collect())
+    let mut segments: Vec<_> = entries.iter().filter_map(parse).collect();
+    segments.sort_by_key(|segment| segment.start);
+    Ok(segments.into())
 }

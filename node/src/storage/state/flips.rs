@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{RngExt, SeedableRng};
 
-use super::tests::{entry, open, put};
+use super::tests::{entry, open, put, roomy_disk};
 use super::*;
 use crate::model::{ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, ReadError};
 use crate::storage::snapshot::SnapshotReader;
@@ -44,6 +44,8 @@ fn nth(index: u64) -> StateEntry {
     let key = |n: u64| format!("{}/{n:02}", n % 3);
     let text = long(index);
     let first = match index % 7 {
+        // The later values go into the value log.
+        _ if index == 9 => ClusterOperation::RaiseVersion(ClusterVersion::NEWEST).into(),
         3 => Operation::Delete(key(index / 2).into(), Condition::Always).into(),
         4 => ClusterOperation::Configure { name: format!("setting/{index}"), value: text.clone() }.into(),
         5 => Write {
@@ -134,6 +136,7 @@ fn compacted(dir: &Path) {
         }
     }
     merge_all(&state).unwrap();
+    state.generation().engine().unwrap().collect_values(roomy_disk()).unwrap();
 }
 
 /// A state that began with a snapshot and has newer rows in another table.
@@ -288,7 +291,8 @@ fn a_bit_that_flips_in_use_never_gives_a_wrong_answer() {
     let good = files(dir.path());
     let seed = told("MUSTER_FLIPS_SEED", rand::random());
     let mut chance = StdRng::seed_from_u64(seed);
-    let tables: Vec<_> = good.iter().filter(|(path, _)| path.iter().any(|part| part == "tables")).collect();
+    let tables: Vec<_> =
+        good.iter().filter(|(path, _)| path.iter().any(|part| part == "tables" || part == "values")).collect();
     let mut refused = 0;
     let mut same = 0;
     for round in 0..told("MUSTER_FLIPS", 8 * FEW as u64) {

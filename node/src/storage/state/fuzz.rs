@@ -39,8 +39,9 @@ pub(crate) fn row(bytes: &[u8]) {
     let (row, previous) = rest.split_at(rest.len() / 2);
     let mut record = Vec::new();
     Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
+    let values = super::values::ValueLog::new("none".as_ref()).current();
     for record in [Bytes::from(record), Bytes::copy_from_slice(bytes)] {
-        records(&record, 0).flatten().for_each(|parsed| drop(parsed.event(&record)));
+        records(&record, 0).flatten().for_each(|parsed| drop(parsed.event(&record, &values)));
     }
     same_again::<rows::Lease>(bytes);
     same_again::<Vec<Outcome>>(bytes);

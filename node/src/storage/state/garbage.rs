@@ -9,7 +9,7 @@
 //! level 6   older values                   ─┴> level 6: live rows only
 //! ```
 //!
-//! Two levels are merged at a time, and only up to [`MERGE`]. Writes wait for no longer merge than the engine's own.
+//! Two levels are merged at a time, and only if that writes at most [`MERGE`], like the engine's own merges.
 
 use std::sync::Arc;
 
@@ -101,11 +101,8 @@ impl Generation {
 
     /// Whether the live rows take at most half of `free`. A merge writes little else, however large its tables are.
     fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
-        let snapshot = self.engine()?.snapshot();
         // A merge keeps the rows whose deletes are still in memory.
-        if !self.engine()?.is_flushed() {
-            return Ok(false);
-        }
+        let snapshot = self.engine()?.flushed_snapshot();
         let mut bytes = 0;
         for row in snapshot.range(&[][..]..&[u8::MAX][..]) {
             let (key, value) = row?;
@@ -124,7 +121,8 @@ impl Generation {
         for (from, to) in merges(&self.levels()?) {
             let merged = self.levels()?.into_iter().filter(|level| [from, to].contains(&level.number));
             let bytes: u64 = merged.map(|level| level.bytes).sum();
-            if bytes > MERGE || bytes > free && !self.live_rows_fit(free)? {
+            let room = free.min(MERGE);
+            if bytes > room && !self.live_rows_fit(room)? {
                 return Ok(false);
             }
             engine.merge(Arc::new(PullDown(from, to)))?;

@@ -95,6 +95,7 @@ impl Generation {
             lsm_tree::Error::Io(error) => OpenError::io("open", &dir, error),
             other => OpenError::damaged(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
         })?;
+        engine.open_values()?;
         Ok(Self { number, dir, engine: Some(engine), doomed: AtomicBool::new(false), _lock: lock })
     }
 
@@ -122,8 +123,9 @@ impl Generation {
 
     /// Syncs the names of all files. Some file systems free the space of deleted files only with this.
     pub(in crate::storage) fn sync_names(&self) -> Result<(), StateError> {
+        let engine = self.engine()?;
         let synced = sync_dir(&self.dir.join("tables")).and_then(|()| sync_dir(&self.dir));
-        synced.map_err(|error| self.engine().map_or_else(|closed| closed, |engine| engine.error(error)))
+        synced.and_then(|()| engine.values().sync_names()).map_err(|error| engine.error(error))
     }
 }
 

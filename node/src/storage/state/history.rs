@@ -39,7 +39,7 @@ pub struct Piece {
     pub to: Bookmark,
     /// The events, in order.
     pub events: Vec<Arc<Event>>,
-    /// Bytes of the records that were read, also those of other keys.
+    /// Bytes of the records and values that were read, including the records of other keys.
     pub bytes: usize,
 }
 
@@ -91,6 +91,8 @@ impl State {
         let generation = self.generation();
         let history = progress.history.unwrap_or_default();
         let log = generation.engine()?.events();
+        // Taken before the records, so that it has the values of all records that can still be read.
+        let values = generation.engine()?.values().current();
         let mut piece = Piece { from, to: from, events: Vec::new(), bytes: 0 };
         if from.at.revision > progress.revision {
             return Ok(piece);
@@ -111,9 +113,13 @@ impl State {
                     piece.to.at = end;
                     break;
                 }
+                if piece.bytes >= PIECE {
+                    break;
+                }
                 if record.at >= from.at {
                     if keys.contains(record.key) {
-                        piece.events.push(Arc::new(record.event(&bytes).ok_or_else(|| log.damaged(address))?));
+                        piece.events.push(Arc::new(record.event(&bytes, &values)?));
+                        piece.bytes += record.separated_len();
                     }
                     piece.to.at = Cursor { nth: record.at.nth + 1, ..record.at };
                     piece.bytes += record.size();
@@ -150,7 +156,7 @@ impl State {
     }
 
     /// Like [`Self::too_old`], for the applier, which cannot wait for [`Self::delete_history`].
-    /// Deletes of large values write events far faster than the log grows, and a full disk takes them too.
+    /// Deletes of many keys write events far faster than the log grows, and a full disk takes them too.
     /// The disk's reserve has room for four segments.
     pub(super) fn far_too_old(&self) -> Option<u64> {
         self.too_old(4 * SEGMENT + self.history_limit.load(Ordering::Relaxed) / 8)

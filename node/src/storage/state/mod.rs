@@ -41,6 +41,7 @@ mod reader;
 mod record;
 mod rows;
 mod sessions;
+mod values;
 mod view;
 
 #[cfg(test)]
@@ -59,12 +60,13 @@ pub(super) use generation::{Generation, check_old_tables};
 pub use history::{Bookmark, Hold, Piece};
 use read::ClusterRows;
 pub(super) use read::applied;
-pub use reader::{Moment, Reader, Version};
+pub use reader::{KeyRow, Moment, Reader, ScanBudget, Version};
 pub(super) use record::records;
 pub use rows::History;
 use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, Applied};
 use sessions::Sessions;
+pub(super) use values::{LiveValues, Search, SequentialReader, Stub, ValueReceiver};
 
 /// The advice for a state that cannot be read.
 pub const REPLACE: &str = "check the disk, put this data dir aside and start with an empty one, and with --join \
@@ -119,6 +121,18 @@ pub struct Progress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct StateError(pub String);
+
+impl StateError {
+    pub(super) fn damaged_history() -> Self {
+        Self("the history of this node is damaged; `muster compact --all` drops it".to_owned())
+    }
+}
+
+impl From<OpenError> for StateError {
+    fn from(error: OpenError) -> Self {
+        Self(error.to_string())
+    }
+}
 
 impl From<StateError> for ReadError {
     fn from(error: StateError) -> Self {
@@ -176,6 +190,7 @@ impl State {
         let lessor = read::lessor(&generation).map_err(damaged)?;
         let sessions = Sessions::load(&generation).map_err(damaged)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(damaged)?;
+        engine.values().allow_formats_of(ClusterVersion::of(&configuration));
         let progress = publishable(&applied);
         Ok(Self {
             dir: dir.to_owned(),
@@ -263,6 +278,11 @@ impl State {
         self.configuration.subscribe()
     }
 
+    /// The cluster version.
+    pub(super) fn version(&self) -> ClusterVersion {
+        ClusterVersion::of(&self.configuration.borrow())
+    }
+
     /// The layout of the ring. No other layout is published while a reader borrows this one.
     pub fn layout(&self) -> watch::Receiver<Arc<Layout>> {
         self.layout.subscribe()
@@ -318,6 +338,7 @@ impl State {
         let generation = self.generation();
         applier.applied = Applied { revision, stamp_ms, ..Applied::at(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
+        batch.raise_version(ClusterVersion::NEWEST)?;
         items(&mut |item| batch.load(item))?;
         batch.commit()?;
         self.progress.send_replace(publishable(&applier.applied));
@@ -327,7 +348,15 @@ impl State {
     /// Applies entries if the engine certainly does not block: a few microseconds for each write. `None`: it could
     /// block, and nothing was applied.
     pub fn apply_at_once(&self, entries: &[StateEntry]) -> Option<Result<Vec<Vec<Outcome>>, StateError>> {
-        self.generation().engine().is_ok_and(Engine::is_calm).then(|| self.apply(entries))
+        let generation = self.generation();
+        let engine = generation.engine().ok()?;
+        let has_large_write = entries.iter().any(|entry| match &entry.change {
+            StateChange::Writes { writes, .. } => {
+                writes.iter().any(|write| engine.values().takes(write.command.size() + rows::MAX_HEADER))
+            }
+            StateChange::Nothing | StateChange::Membership(_) => false,
+        });
+        (engine.is_calm() && !has_large_write && !self.applier.is_locked()).then(|| self.apply(entries))
     }
 
     /// Brings the applied entries to the disk. All entries up to the returned position are there then. Blocks.
@@ -380,7 +409,9 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let cluster = ClusterRows::latest(&generation)?;
         let lessor = read::lessor(&generation)?;
-        self.raise_format(ClusterVersion::of(&cluster.configuration))?;
+        let version = ClusterVersion::of(&cluster.configuration);
+        self.raise_format(version)?;
+        generation.engine()?.values().allow_formats_of(version);
         // Without space for the new name, the engine in use is out of space as well.
         let current = self.generation();
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
@@ -401,6 +432,7 @@ impl State {
         self.cache.clear();
         self.avoid_cache.store(applied.is_amid_a_write(), Ordering::SeqCst);
         *self.lessor() = lessor;
+        old.engine()?.end_merges();
         old.doom();
         drop(old);
         #[cfg(simulated)]
@@ -455,6 +487,14 @@ impl State {
         Ok(())
     }
 
+    /// Converts some large values of older releases, and frees the space of dead values. Call it every few seconds.
+    pub fn maintain_values(&self, disk: DiskState) -> Result<(), StateError> {
+        let generation = self.generation();
+        let summarize = |name: &[u8], row: &Bytes| rows::summary(row).ok_or_else(|| generation.unreadable(name));
+        generation.engine()?.collect_values(disk)?;
+        generation.convert_values(disk, rows::KEY, summarize, || self.applier())
+    }
+
     /// Ends merges, so that the state can soon be closed.
     pub fn end_merges(&self) {
         if let Ok(engine) = self.generation().engine() {
@@ -468,9 +508,9 @@ impl State {
         self.generation().engine().is_ok_and(Engine::ran_out)
     }
 
-    /// Bytes of the tables.
+    /// Bytes of the tables and the value log, without the values that count for the history.
     pub fn bytes(&self) -> u64 {
-        self.generation().engine().map_or(0, Engine::bytes)
+        self.generation().engine().map_or(0, |engine| engine.bytes().saturating_sub(engine.events().pinned_bytes()))
     }
 
     /// Bytes written to the disk since the start.

@@ -8,10 +8,13 @@
 //!                                earlier deletion: none
 //! ```
 //!
-//! So a read at an old revision takes one step for each change of the key since then.
+//! So a read at an old revision takes one step for each change of the key since then. Scans read a large value only
+//! if their visitor asks for it.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use muster_api::kv::MAX_PAGE_BYTES;
@@ -20,7 +23,8 @@ use super::engine::Snapshot;
 use super::generation::Generation;
 use super::read::ClusterRows;
 use super::record::Record;
-use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased};
+use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, RowHeader};
+use super::values::separated_len;
 use super::{Hold, StateError, read};
 use crate::model::backup::Item;
 use crate::model::{
@@ -40,7 +44,58 @@ pub struct Reader {
     generation: Arc<Generation>,
     snapshot: Snapshot,
     applied: Applied,
+    budget: ScanBudget,
     _hold: Hold,
+}
+
+/// The bytes that scans may still read. Beyond that, they fail with [`ReadError::Interrupted`]. Clones share it.
+#[derive(Debug, Clone)]
+pub struct ScanBudget(Arc<AtomicI64>);
+
+impl ScanBudget {
+    /// A budget of this many bytes.
+    pub fn new(bytes: i64) -> Self {
+        Self(Arc::new(bytes.into()))
+    }
+
+    /// Ends the scans at their next key.
+    pub fn cancel(&self) {
+        self.0.store(0, Relaxed);
+    }
+
+    /// The last read may exceed the budget, so that a single key always fits.
+    fn spend(&self, bytes: usize) -> Result<(), ReadError> {
+        if self.0.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
+    }
+}
+
+/// A version of a key whose value is not read yet.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyRow<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    head: RowHeader,
+    stored: &'a [u8],
+    reader: &'a Reader,
+}
+
+impl KeyRow<'_> {
+    /// Its numbers, with an empty value and no content type.
+    pub fn without_value(&self) -> Versioned {
+        self.head.without_value()
+    }
+
+    /// The length of its value in bytes.
+    pub fn value_len(&self) -> usize {
+        rows::value_len(self.stored).unwrap_or(0)
+    }
+
+    /// Its numbers and its value. Blocks.
+    pub fn read(&self) -> Result<Versioned, ReadError> {
+        self.reader.budget.spend(separated_len(self.stored))?;
+        let row = self.reader.snapshot.values.resolve(Bytes::copy_from_slice(self.stored))?;
+        Ok(rows::parse_row(&row).ok_or_else(|| self.reader.generation.unreadable(self.key))?)
+    }
 }
 
 /// The keys at a revision, or between two steps of a transaction.
@@ -66,7 +121,12 @@ impl Reader {
         {
             return Err(ReadError::NotReady(AMID.to_owned()));
         }
-        Ok(Self { generation, snapshot, applied, _hold: hold })
+        Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
+    }
+
+    /// Limits its scans.
+    pub fn with_budget(self, budget: ScanBudget) -> Self {
+        Self { budget, ..self }
     }
 
     /// The latest revision.
@@ -85,7 +145,8 @@ impl Reader {
 
     /// A key at a revision; `None`: at the latest.
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
-        self.at(key, self.snapshot.get(&rows::row(KEY, key))?, self.checked(revision)?)
+        let latest = self.snapshot.get(&rows::row(KEY, key))?;
+        self.at(key, latest.as_deref(), self.checked(revision)?, |row| row.read())
     }
 
     /// A page of keys.
@@ -123,7 +184,7 @@ impl Reader {
             }
         }
         self.moment(None)?
-            .scan(&Keys::ALL, None, |key, found| visit(Item::Key(Bytes::copy_from_slice(key), Some(found))))
+            .scan(&Keys::ALL, None, |row| Ok(visit(Item::Key(Bytes::copy_from_slice(row.key), Some(row.read()?)))))
     }
 
     /// The changes of a key up to a revision, newest first: about a page of bytes, and at most `limit`. The last one may
@@ -134,15 +195,15 @@ impl Reader {
         let mut versions = Vec::new();
         let mut bytes = 0;
         let mut more = false;
-        self.walk(key, self.snapshot.get(&rows::row(KEY, key))?, |revision, found| {
+        self.walk(key, self.snapshot.get(&rows::row(KEY, key))?.as_deref(), |revision, found| {
             if revision <= latest && (found.is_some() || revision >= history.oldest_event()) {
                 more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
-                bytes += found.as_ref().map_or(0, |found| found.value.len());
+                bytes += found.map_or(0, |row| row.value_len());
                 if !more {
-                    versions.push((revision, found));
+                    versions.push((revision, found.map(|row| row.read()).transpose()?));
                 }
             }
-            if more || revision <= history.oldest_revision() { Break(()) } else { Continue(()) }
+            Ok(if more || revision <= history.oldest_revision() { Break(()) } else { Continue(()) })
         })?;
         Ok((versions, more))
     }
@@ -217,21 +278,29 @@ impl Reader {
 
     fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
         let mut all = None;
-        self.moment(None)?.scan(&compare.keys, None, |_, found| {
+        self.moment(None)?.scan(&compare.keys, None, |row| {
+            let found = if compare.needs_value() { row.read()? } else { row.without_value() };
             let holds = compare.holds(Some(&found));
             all = Some(holds);
-            if holds { Continue(()) } else { Break(()) }
+            Ok(if holds { Continue(()) } else { Break(()) })
         })?;
         Ok(all.unwrap_or_else(|| compare.holds(None)))
     }
 
-    /// A key at a revision, given its latest row.
-    fn at(&self, key: &[u8], row: Option<Bytes>, revision: u64) -> Result<Option<Versioned>, ReadError> {
-        if row.is_none() && self.history().last_delete <= revision {
+    /// Visits a key as it was at a revision, if it existed. `latest` is its present row.
+    fn at<T>(
+        &self,
+        key: &[u8],
+        latest: Option<&[u8]>,
+        revision: u64,
+        mut visit: impl FnMut(KeyRow<'_>) -> Result<T, ReadError>,
+    ) -> Result<Option<T>, ReadError> {
+        if latest.is_none() && self.history().last_delete <= revision {
             return Ok(None);
         }
-        let found =
-            self.walk(key, row, |changed, found| if changed <= revision { Break(found) } else { Continue(()) })?;
+        let found = self.walk(key, latest, |changed, found| {
+            Ok(if changed <= revision { Break(found.map(&mut visit).transpose()?) } else { Continue(()) })
+        })?;
         Ok(found.flatten())
     }
 
@@ -239,24 +308,26 @@ impl Reader {
     fn walk<T>(
         &self,
         key: &[u8],
-        mut row: Option<Bytes>,
-        mut visit: impl FnMut(u64, Option<Versioned>) -> ControlFlow<T>,
+        latest: Option<&[u8]>,
+        mut visit: impl FnMut(u64, Option<KeyRow<'_>>) -> Result<ControlFlow<T>, ReadError>,
     ) -> Result<Option<T>, ReadError> {
         let unreadable = || self.generation.unreadable(key);
+        let mut older: Bytes;
+        let mut row = latest;
         // The deletion before `row`. The engine has the last one, and each event of a delete has the one before.
         let mut deletion = None;
         loop {
-            while let Some(current) = row.take() {
-                let (head, _) = rows::parse_head(&current).ok_or_else(unreadable)?;
-                let found = rows::parse_row(&current).ok_or_else(unreadable)?;
-                if let Break(result) = visit(head.modify, Some(found)) {
+            while let Some(stored) = row {
+                self.budget.spend(key.len() + stored.len())?;
+                let (head, _) = rows::parse_head(stored).ok_or_else(unreadable)?;
+                if let Break(result) = visit(head.modify, Some(KeyRow { key, head, stored, reader: self }))? {
                     return Ok(Some(result));
                 }
-                if head.create != head.modify {
-                    let address = head.address.ok_or_else(unreadable)?;
-                    let (_, previous) = self.rows_of_event(address)?;
-                    row = Some(previous);
+                if head.create == head.modify {
+                    break;
                 }
+                (_, older) = self.rows_of_event(head.address.ok_or_else(unreadable)?)?;
+                row = Some(&older);
             }
             let encoded = match deletion.take() {
                 Some(row) => Some(row),
@@ -264,12 +335,13 @@ impl Reader {
             };
             let last = encoded.map(|row| Deletion::parse(&row).ok_or_else(unreadable)).transpose()?;
             let Some(last) = last.filter(|last| last.revision > 0) else { return Ok(None) };
-            if let Break(result) = visit(last.revision, None) {
+            if let Break(result) = visit(last.revision, None)? {
                 return Ok(Some(result));
             }
             let (earlier_deletion, deleted_row) = self.rows_of_event(last.address)?;
             deletion = Some(earlier_deletion);
-            row = Some(deleted_row);
+            older = deleted_row;
+            row = Some(&older);
         }
     }
 
@@ -292,16 +364,15 @@ impl Moment<'_> {
     fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
         let mut page = Page { revision: self.newest, ..Page::default() };
         let mut bytes = 0;
-        self.scan(&query.keys, query.start_after.as_deref(), |key, found| {
-            let found =
-                if query.keys_only { Versioned { value: Bytes::new(), content_type: None, ..found } } else { found };
-            bytes += key.len() + found.value.len();
+        self.scan(&query.keys, query.start_after.as_deref(), |row| {
+            bytes += row.key.len() + if query.keys_only { 0 } else { row.value_len() };
             page.more = page.items.len() == query.limit || (bytes > MAX_PAGE_BYTES && !page.items.is_empty());
             if page.more {
-                return Break(());
+                return Ok(Break(()));
             }
-            page.items.push((Bytes::copy_from_slice(key), found));
-            Continue(())
+            let found = if query.keys_only { row.without_value() } else { row.read()? };
+            page.items.push((Bytes::copy_from_slice(row.key), found));
+            Ok(Continue(()))
         })?;
         Ok(page)
     }
@@ -311,16 +382,16 @@ impl Moment<'_> {
         &self,
         keys: &Keys,
         after: Option<&[u8]>,
-        mut visit: impl FnMut(&[u8], Versioned) -> ControlFlow<()>,
+        mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
         let Self { reader, oldest, newest, earlier } = *self;
         let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes(key)) { newest } else { oldest };
         let mut visit =
-            |key: &[u8], row| Ok(reader.at(key, row, revision(key))?.is_some_and(|found| visit(key, found).is_break()));
+            |key: &[u8], row: Option<&[u8]>| Ok(reader.at(key, row, revision(key), &mut visit)? == Some(Break(())));
         if let Keys::One(key) = keys
             && after.is_none()
         {
-            return visit(key, reader.snapshot.get(&rows::row(KEY, key))?).map(drop);
+            return visit(key, reader.snapshot.get(&rows::row(KEY, key))?.as_deref()).map(drop);
         }
         let mut present = reader.snapshot.within(&rows::range(&[KEY], keys, after));
         let deleted = (reader.history().last_delete > oldest)
@@ -334,11 +405,12 @@ impl Moment<'_> {
                     if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
                         next_deleted = deleted.next().transpose()?;
                     }
-                    let is_done = visit(&name[1..], Some(Bytes::from_owner(row.clone())))?;
+                    let is_done = visit(&name[1..], Some(row))?;
                     next = present.next().transpose()?;
                     is_done
                 }
                 (_, Some((name, row))) => {
+                    reader.budget.spend(name.len() + row.len())?;
                     let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);
                     let is_done = !is_old && visit(&name[1..], None)?;
                     next_deleted = deleted.next().transpose()?;

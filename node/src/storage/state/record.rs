@@ -12,11 +12,12 @@
 //! ```
 //!
 //! The row of a put is the key's new row. That of a delete is the key's earlier [`Deletion`](super::rows::Deletion), or
-//! zeros. The previous row is empty if the put created the key.
+//! zeros. The previous row is empty if the put created the key. Large rows are [stubs](super::values::Stub).
 
 use bytes::Bytes;
 
-use super::rows;
+use super::values::{Values, separated_len};
+use super::{StateError, rows};
 use crate::model::{Cursor, Event};
 use crate::storage::log::{u32_at, u64_at};
 
@@ -58,20 +59,28 @@ impl<'a> Record<'a> {
 
     /// Parses the record with which `bytes` begin. `None`: it is incomplete, damaged, or belongs to another address.
     pub(super) fn parse(bytes: &'a [u8], address: u64) -> Option<Self> {
+        let record = Self::parse_unchecked(bytes)?;
+        (checksum(address, &bytes[8..record.size()]) == u32_at(bytes, 4) && bytes[24] <= 1).then_some(record)
+    }
+
+    fn parse_unchecked(bytes: &'a [u8]) -> Option<Self> {
         let bytes = bytes.get(..length(bytes)?)?;
-        if checksum(address, &bytes[8..]) != u32_at(bytes, 4) || bytes[24] > 1 {
-            return None;
-        }
         let (key, rest) = bytes[HEAD..].split_at_checked(u32_at(bytes, 25) as usize)?;
         let (row, previous) = rest.split_at_checked(u32_at(bytes, 29) as usize)?;
         let at = Cursor { revision: u64_at(bytes, 8), nth: u64_at(bytes, 16) };
         Some(Self { at, is_delete: bytes[24] == 1, key, row, previous })
     }
 
-    /// The event. It shares `bytes`, from which this record was parsed.
-    pub(super) fn event(&self, bytes: &Bytes) -> Option<Event> {
-        let parse = |row| rows::parse_with(row, |part| bytes.slice_ref(part));
-        Some(Event {
+    /// Bytes that its rows have in the value log.
+    pub(super) fn separated_len(&self) -> usize {
+        separated_len(self.row) + separated_len(self.previous)
+    }
+
+    /// The event. It shares `bytes`, from which this record was parsed. Blocks if it has a stub.
+    pub(super) fn event(&self, bytes: &Bytes, values: &Values) -> Result<Event, StateError> {
+        let parse =
+            |row| rows::parse_row(&values.resolve(bytes.slice_ref(row))?).ok_or_else(StateError::damaged_history);
+        Ok(Event {
             at: self.at,
             key: bytes.slice_ref(self.key),
             current: if self.is_delete { None } else { Some(parse(self.row)?) },
@@ -95,6 +104,11 @@ pub(in crate::storage) fn records(mut bytes: &[u8], mut address: u64) -> impl It
         address = address.wrapping_add(size as u64);
         Some(record)
     })
+}
+
+/// The records in `bytes`, without a look at their checksums.
+pub(super) fn unchecked(mut bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
+    std::iter::from_fn(move || Record::parse_unchecked(bytes).inspect(|record| bytes = &bytes[record.size()..]))
 }
 
 /// The length that the first record in `bytes` claims to have, if that is possible.

@@ -4,12 +4,14 @@
 //! ```text
 //! c <name>                     a value of the replicated configuration
 //! i <idempotency key>          digest, outcome and stamp of its write (postcard)
-//! k <key>                      the latest version of a key, see `encode_value`
+//! k <key>                      the latest version of a key, see `encode_value`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
+//! m convert                    the progress of `values/conversion.rs`
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as replication encodes it
 //! m users                      all users and roles (postcard)
+//! m values                     u64: the end of the value log
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
 //! s <u128 session> <u64 n>     settled below, stamp, outcomes of the writes 32 n to 32 n + 31 (postcard)
 //! t <u64 stamp> <idem. key>    empty: finds old idempotency keys. The stamp is that of the write
@@ -26,6 +28,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::values::{Stub, whole_len};
 use crate::model::lessor::Timer;
 use crate::model::{Keys, LeaseId, Rejection, Versioned};
 use crate::storage::Position;
@@ -50,6 +53,9 @@ pub(super) const LAYOUT: &[u8] = b"mlayout";
 pub(super) const USERS: &[u8] = b"musers";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
+
+/// The bytes of a key's row beside its content type and its value.
+pub(super) const MAX_HEADER: usize = 42;
 
 const NO_TYPE: u16 = u16::MAX;
 /// Set in the create revision of a row that has a version, a lease and an address.
@@ -284,6 +290,21 @@ pub(super) struct RowHeader {
     pub(super) address: Option<u64>,
 }
 
+impl RowHeader {
+    /// The key with an empty value and no content type.
+    pub(super) fn without_value(self) -> Versioned {
+        let Self { create, modify, version, lease, .. } = self;
+        Versioned {
+            value: Bytes::new(),
+            content_type: None,
+            create_revision: create,
+            modify_revision: modify,
+            version,
+            lease,
+        }
+    }
+}
+
 /// A key's row. One without version, lease and address is as releases up to 3.0 wrote it.
 ///
 /// ```text
@@ -297,7 +318,7 @@ pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: 
     let text = content_type.unwrap_or_default();
     let extension = [head.version, head.lease.map_or(0, |id| id.0.get()), head.address.unwrap_or(NO_ADDRESS)];
     let (flag, extension) = if extension == [1, 0, NO_ADDRESS] { (0, &[][..]) } else { (EXTENDED, &extension[..]) };
-    let mut bytes = Vec::with_capacity(18 + 8 * extension.len() + text.len() + value.len());
+    let mut bytes = Vec::with_capacity(MAX_HEADER + text.len() + value.len());
     for number in [head.create | flag, head.modify].iter().chain(extension) {
         bytes.extend_from_slice(&number.to_le_bytes());
     }
@@ -307,8 +328,9 @@ pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: 
     bytes.into()
 }
 
-/// Reads the start of a key's row, and returns the rest.
-pub(super) fn parse_head(mut row: &[u8]) -> Option<(RowHeader, &[u8])> {
+/// Reads the numbers of a key's row or stub, and returns the rest.
+pub(super) fn parse_head(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
+    let mut row = Stub::parse(stored).map_or(stored, |stub| stub.summary);
     let first = number(&mut row)?;
     let modify = number(&mut row)?;
     let mut head = RowHeader { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
@@ -320,27 +342,34 @@ pub(super) fn parse_head(mut row: &[u8]) -> Option<(RowHeader, &[u8])> {
     Some((head, row))
 }
 
-/// Reads a key's row without copying the value.
+/// Reads a key's whole row without copying the value. A stub gives `None`.
 pub(super) fn parse_row(row: &Bytes) -> Option<Versioned> {
-    parse_with(row, |part| row.slice_ref(part))
+    let (head, rest) = parse_head(row).filter(|_| Stub::parse(row).is_none())?;
+    let (content_type, value) = split_content(rest)?;
+    let content_type = content_type.map(|text| row.slice_ref(text));
+    Some(Versioned { value: row.slice_ref(value), content_type, ..head.without_value() })
 }
 
-/// Reads a key's row. `take` turns the content type and the value into bytes of their own.
-pub(super) fn parse_with(row: &[u8], take: impl Fn(&[u8]) -> Bytes) -> Option<Versioned> {
-    let (RowHeader { create, modify, version, lease, .. }, rest) = parse_head(row)?;
-    let (length, rest) = rest.split_first_chunk::<2>()?;
-    let (content_type, value) = match u16::from_le_bytes(*length) {
-        NO_TYPE => (None, rest),
-        length => rest.split_at_checked(usize::from(length)).map(|(text, value)| (Some(take(text)), value))?,
-    };
-    Some(Versioned {
-        value: take(value),
-        content_type,
-        create_revision: create,
-        modify_revision: modify,
-        version,
-        lease,
-    })
+/// The summary for the stub of a key's row: all but the value.
+pub(super) fn summary(row: &Bytes) -> Option<Bytes> {
+    Some(row.slice(..row.len().checked_sub(value_len(row)?)?))
+}
+
+/// The length of the value, from a key's row or stub.
+pub(super) fn value_len(stored: &[u8]) -> Option<usize> {
+    match Stub::parse(stored) {
+        Some(stub) => whole_len(stored).checked_sub(stub.summary.len()),
+        None => split_content(parse_head(stored)?.1).map(|(_, value)| value.len()),
+    }
+}
+
+/// The content type and the value.
+fn split_content(content: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+    let (length, rest) = content.split_first_chunk()?;
+    match u16::from_le_bytes(*length) {
+        NO_TYPE => Some((None, rest)),
+        length => rest.split_at_checked(length.into()).map(|(text, value)| (Some(text), value)),
+    }
 }
 
 fn number(bytes: &mut &[u8]) -> Option<u64> {

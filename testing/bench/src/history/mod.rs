@@ -1,5 +1,6 @@
 //! The cost of the history, watches and leases, with three nodes.
 
+pub(crate) mod absence;
 pub(crate) mod removal;
 pub(crate) mod tail;
 pub(crate) mod watches;

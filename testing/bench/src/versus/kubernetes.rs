@@ -39,7 +39,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         let client = store.connect().await;
         let watcher = Watcher { stream: watch(&client, 1).await, client, value_size };
         let tally = measure_load(Load::paced(vec![watcher], keys, 200.0), duration, &store.pids()).await.tally;
-        Sample { value: tally.millis(0.5), details: None, errors: tally.errors }
+        Sample::latency(&tally, 0.5)
     };
     comparison.measure("from a put to its event, 1 client", Unit::Milliseconds, rounds, delay).await;
 

@@ -2,19 +2,20 @@
 //!
 //! Each store has one node, because three would mostly measure the disk that they share.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use muster_e2e::etcd::{prefix, put, revision};
+use muster_e2e::etcd::{prefix, put, range, revision};
 use muster_etcd_wire::messages::{RangeRequest, RangeResponse};
 use muster_etcd_wire::{Client, Method, Status};
-use muster_load::{Load, Tally};
+use muster_load::{Load, Outcome, Tally, Worker};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Comparison, Sample, Store, Unit};
 use crate::machine;
 use crate::options::{Options, System};
 use crate::report::{Section, count};
-use crate::requests::{CLIENTS, Operation, PREFIX, measure_load};
+use crate::requests::{CLIENTS, KeyWorker, Operation, PREFIX, measure_load, random_value};
 
 /// The page size of Kubernetes' clients.
 const PAGE: i64 = 500;
@@ -31,7 +32,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let rounds = options.rounds(3);
     let duration = options.duration(3);
     let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 1).await;
-    fill(&mut comparison, keys, value_size).await;
+    fill(&mut comparison, "new keys", keys, value_size, std::convert::identity).await;
 
     let listings = [
         ("count of all keys", RangeRequest { count_only: true, ..prefix(PREFIX) }, Pages::First),
@@ -52,19 +53,21 @@ pub(crate) async fn measure(options: &Options) -> Section {
         };
         comparison.measure(title, Unit::Milliseconds, rounds, time).await;
     }
-    for (title, operation) in [("linearizable reads", Operation::LinearizableRead), ("overwrites", Operation::Write)] {
-        let rate = async |store: &Store| {
-            let workers = store.target(keys, value_size).await.workers(operation, CLIENTS);
-            Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
-        };
-        comparison.measure(title, Unit::PerSecond, rounds, rate).await;
-    }
+    let rate = async |store: &Store| {
+        let workers = store.target(keys, value_size).await.workers(Operation::LinearizableRead, CLIENTS);
+        Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
+    };
+    comparison.measure("linearizable reads", Unit::PerSecond, rounds, rate).await;
+    let tail = async |store: &Store| Sample::latency(&beside_listings(store, keys, 2 * duration).await, 0.99);
+    comparison.measure("p99 of small requests beside 16 listings", Unit::Milliseconds, rounds, tail).await;
+    fill(&mut comparison, "overwrites", keys, value_size, AtRandom).await;
     comparison.add_memory();
 
     let mut section = Section::new("Large values and listings");
     section.note(format!(
         "{CLIENTS} clients load {} keys of {} bytes into one node, once and in shuffled order. Then one client lists \
-         them, and {CLIENTS} clients read and overwrite them. Rounds: {rounds} of one listing, or of {duration:?}.",
+         them, and {CLIENTS} clients read them. At last, they overwrite as many random keys. Rounds: \
+         {rounds} of one listing, or of {duration:?}.",
         count(keys),
         count(value_size as u64)
     ));
@@ -72,14 +75,62 @@ pub(crate) async fn measure(options: &Options) -> Section {
     section
 }
 
-/// Writes all keys to each store, and adds the rows about that.
-async fn fill(comparison: &mut Comparison<'_>, keys: u64, value_size: usize) {
+/// Measures 400 small writes and reads a second, while 16 clients list all keys.
+async fn beside_listings(store: &Store, keys: u64, duration: Duration) -> Tally {
+    let mut listings = JoinSet::new();
+    for _ in 0..16 {
+        let client = store.connect().await;
+        let request = RangeRequest { limit: PAGE, ..prefix(PREFIX) };
+        listings.spawn(async move { while list(&client, request.clone(), Pages::All, keys).await.is_ok() {} });
+    }
+    let small = SmallRequests(store.connect().await);
+    let tally = measure_load(Load::paced(vec![small; 16], 100, 400.0), duration, &store.pids()).await.tally;
+    assert!(listings.try_join_next().is_none(), "a listing has failed");
+    tally
+}
+
+#[derive(Clone)]
+struct SmallRequests(Client);
+
+impl Worker for SmallRequests {
+    async fn send(&mut self, key: u64) -> Outcome {
+        let key = format!("small/{key}");
+        let began = Instant::now();
+        if rand::random() {
+            put(&self.0, key, random_value(256), 0).await;
+            Outcome::Written(began.elapsed())
+        } else {
+            range(&self.0, RangeRequest { key: key.into(), ..Default::default() }).await;
+            Outcome::Read(began.elapsed())
+        }
+    }
+}
+
+/// Writes random keys. In the order of the first pass, overwrites would leave no garbage between live values.
+struct AtRandom(KeyWorker);
+
+impl Worker for AtRandom {
+    async fn send(&mut self, _: u64) -> Outcome {
+        self.0.send(rand::random::<u32>().into()).await
+    }
+}
+
+/// Sends one write for each key to each store, and adds the rows about that.
+async fn fill<W: Worker>(
+    comparison: &mut Comparison<'_>,
+    title: &str,
+    keys: u64,
+    value_size: usize,
+    order: fn(KeyWorker) -> W,
+) {
     let mut tallies = Vec::new();
     let mut amplifications = Vec::new();
     for store in &comparison.stores {
-        eprintln!("loading {}", store.name);
+        eprintln!("{title}: {}", store.name);
         let before = machine::disk_bytes();
-        tallies.push(store.target(keys, value_size).await.each_once(Operation::Write).await);
+        let workers = store.target(keys, value_size).await.workers(Operation::Write, CLIENTS);
+        let writes = muster_load::each_once(workers.into_iter().map(order).collect(), keys, drop);
+        tallies.push(writes.await.expect("the writes succeed"));
         // The merges of this store should not count for the next one.
         sleep(comparison.options.duration(10)).await;
         let written = machine::disk_bytes().zip(before).map(|(after, before)| after - before);
@@ -87,10 +138,14 @@ async fn fill(comparison: &mut Comparison<'_>, keys: u64, value_size: usize) {
     }
     let results = &mut comparison.results;
     let rate = |tally: &Tally| Sample { errors: tally.errors.clone(), ..Sample::of(tally.rate()) };
-    results.add_once("loading: writes", Unit::PerSecond, tallies.iter().map(rate));
+    results.add_once(&format!("{title}: writes"), Unit::PerSecond, tallies.iter().map(rate));
     let slowest = tallies.iter().map(|tally| Sample::of(tally.millis(1.0)));
-    results.add_once("loading: slowest write", Unit::Milliseconds, slowest);
-    results.add_once("loading: disk bytes for each byte", Unit::Factor, amplifications.into_iter().map(Sample::of));
+    results.add_once(&format!("{title}: slowest write"), Unit::Milliseconds, slowest);
+    results.add_once(
+        &format!("{title}: disk bytes for each byte"),
+        Unit::Factor,
+        amplifications.into_iter().map(Sample::of),
+    );
 }
 
 /// Reads pages at one revision, and checks their counts.

@@ -2,6 +2,9 @@
 //!
 //! Each system has its own cluster, and all clusters run all the time. They take turns within each round.
 
+pub(crate) mod apiserver;
+pub(crate) mod control_plane;
+pub(crate) mod distance;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod results;
@@ -9,7 +12,7 @@ pub(crate) mod small;
 mod store;
 
 use results::{Results, Row, Sample, Unit};
-use store::Store;
+use store::{Store, Topology};
 
 use crate::options::{Options, System};
 
@@ -23,11 +26,15 @@ struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// Starts the systems that the flags name, or else `default`. Each gets this many nodes.
     async fn start(options: &'a Options, default: &[System], nodes: usize) -> Self {
+        Self::start_in(options, default, Topology { nodes, way: None }).await
+    }
+
+    async fn start_in(options: &'a Options, default: &[System], topology: Topology) -> Self {
         let systems = if options.systems.is_empty() { default } else { &options.systems };
         let mut stores: Vec<Store> = Vec::new();
         for system in systems {
             assert!(*system == System::Old || default.contains(system), "this benchmark cannot measure {system:?}");
-            stores.push(Store::start(*system, systems[0], nodes, options).await);
+            stores.push(Store::start(*system, systems[0], topology, options).await);
         }
         let names = stores.iter().map(|store| store.name.clone()).collect();
         Self { options, stores, results: Results { names, rows: Vec::new() } }

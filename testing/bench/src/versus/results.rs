@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use muster_load::Tally;
+
 use crate::report::{Section, count, millis, one, spread, two};
 use crate::requests::Measurement;
 use crate::statistics::median;
@@ -41,6 +43,11 @@ pub(super) struct Sample {
 impl Sample {
     pub(super) fn of(value: f64) -> Self {
         Self { value, details: None, errors: BTreeMap::new() }
+    }
+
+    /// A quantile of the latencies.
+    pub(super) fn latency(tally: &Tally, quantile: f64) -> Self {
+        Self { errors: tally.errors.clone(), ..Self::of(tally.millis(quantile)) }
     }
 
     pub(super) fn rate(Measurement { tally, processor_millis }: Measurement) -> Self {

@@ -2,8 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use muster_e2e::etcd::{self, Etcd};
+use muster_e2e::tap::Tap;
 use muster_e2e::{Cluster, Node, Plan, binaries};
 use muster_etcd_wire::Client;
 
@@ -16,6 +18,15 @@ pub(super) struct Store {
     pub(super) name: String,
     api: Api,
     servers: Servers,
+    _taps: Vec<Tap>,
+}
+
+/// The shape of a cluster.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Topology {
+    pub(super) nodes: usize,
+    /// The one-way delay between the nodes.
+    pub(super) way: Option<Duration>,
 }
 
 enum Servers {
@@ -25,35 +36,45 @@ enum Servers {
 
 impl Store {
     /// Starts a cluster with default settings. [`System::Old`] uses the API of `first`.
-    pub(super) async fn start(system: System, first: System, nodes: usize, options: &Options) -> Self {
+    pub(super) async fn start(system: System, first: System, topology: Topology, options: &Options) -> Self {
         match system {
-            System::Http | System::Grpc | System::Ring => Self::start_muster(system, nodes, binaries::program).await,
+            System::Http | System::Grpc | System::Ring => Self::start_muster(system, topology, binaries::program).await,
             System::Old => {
                 let program = |name: &str| binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR is set");
-                Self::start_muster(first, nodes, program).await
+                Self::start_muster(first, topology, program).await
             }
             System::Etcd => {
                 let program = options.etcd.clone().unwrap_or_else(|| etcd::program("etcd"));
                 let name = format!("etcd {}", machine::version(&program));
                 // With its default quota, etcd refuses writes after 2 GB.
-                let etcd = Etcd::start(program, nodes, &["--quota-backend-bytes=68719476736"]).await;
-                Self { name, api: Api::Grpc, servers: Servers::Etcd(etcd.expect("etcd starts")) }
+                let etcd =
+                    Etcd::start_apart(program, topology.nodes, topology.way, &["--quota-backend-bytes=68719476736"])
+                        .await;
+                Self { name, api: Api::Grpc, servers: Servers::Etcd(etcd.expect("etcd starts")), _taps: Vec::new() }
             }
         }
     }
 
-    async fn start_muster(system: System, nodes: usize, program: fn(&str) -> PathBuf) -> Self {
+    async fn start_muster(system: System, topology: Topology, program: fn(&str) -> PathBuf) -> Self {
         let (api, label) = match system {
             System::Http => (Api::Http, "HTTP"),
             System::Ring => (Api::Ring, "ring"),
             System::Grpc | System::Old | System::Etcd => (Api::Grpc, "gRPC"),
         };
-        let mut cluster = Plan::new(nodes).lay();
+        let mut cluster = Plan::new(0).expect(topology.nodes).lay();
+        let mut taps = Vec::new();
+        for _ in 0..topology.nodes {
+            if let Some(way) = topology.way {
+                taps.push(cluster.add_behind_tap(way, &[]).await);
+            } else {
+                cluster.add(&[]);
+            }
+        }
         cluster.run_as(program);
         cluster.registry.start().await;
         cluster.start_all().await;
         let name = format!("Muster {}, {label}", machine::version(&program("muster-node")));
-        Self { name, api, servers: Servers::Muster(Box::new(cluster)) }
+        Self { name, api, servers: Servers::Muster(Box::new(cluster)), _taps: taps }
     }
 
     pub(super) fn pids(&self) -> Vec<u32> {
@@ -77,7 +98,8 @@ impl Store {
         etcd::connect(self.addresses().await[0]).await.expect("the leader accepts connections")
     }
 
-    async fn addresses(&self) -> Vec<SocketAddr> {
+    /// The client addresses, with the leader first.
+    pub(super) async fn addresses(&self) -> Vec<SocketAddr> {
         match &self.servers {
             Servers::Muster(cluster) => {
                 let leader = cluster.leader_among(&Vec::from_iter(0..cluster.nodes.len())).await;

@@ -8,6 +8,7 @@ use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
 use crate::storage::state::rows::{self, DELETED, Deletion, KEY, RowHeader};
+use crate::storage::state::values::{separated_len, whole_len};
 
 /// Rows that are read at a time.
 pub(super) const AT_ONCE: usize = 1024;
@@ -15,7 +16,7 @@ pub(super) const AT_ONCE: usize = 1024;
 /// The conditions of a transaction may read 16 MiB of ranges. All writes wait for them, on every replica.
 const COMPARED_BYTES: usize = 16 << 20;
 
-/// The row of a key, and its numbers.
+/// The row of a key or its stub, and its numbers.
 type Row = (Bytes, RowHeader);
 
 impl Applier<'_> {
@@ -114,19 +115,20 @@ impl Applier<'_> {
 
     /// Adds the bytes that it reads of a range to `compared`. Beyond [`COMPARED_BYTES`], its result means nothing.
     fn holds(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
-        let holds = |key: &[u8], row: &Bytes| match rows::parse_row(row) {
-            Some(found) => Ok(compare.holds(Some(&found))),
-            None => Err(self.generation.unreadable(key)),
+        let holds = |key: &[u8], (stored, head): Row| {
+            let found = if compare.needs_value() { self.read_value(key, stored)? } else { head.without_value() };
+            Ok::<_, StateError>(compare.holds(Some(&found)))
         };
         if let Keys::One(key) = &compare.keys {
-            return self.row(key)?.map_or(Ok(compare.holds(None)), |(row, _)| holds(key, &row));
+            return self.row(key)?.map_or(Ok(compare.holds(None)), |row| holds(key, row));
         }
         let mut range = rows::range(&[KEY], &compare.keys, None);
         let mut any = false;
         while !range.is_empty() {
             for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
-                *compared += name.len() + row.len();
-                if *compared > COMPARED_BYTES || !holds(&name, &row)? {
+                // All replicas must count alike, whether they have converted the row or not.
+                *compared += name.len() + whole_len(&row);
+                if *compared > COMPARED_BYTES || !holds(&name, self.with_head(&name, row)?)? {
                     return Ok(false);
                 }
                 any = true;
@@ -173,26 +175,46 @@ impl Applier<'_> {
         let row = match &put.value {
             Some(value) => rows::encode_value(head, put.content_type.as_deref(), value),
             None => {
-                let kept = previous.as_ref().and_then(rows::parse_row);
-                let kept = kept.ok_or_else(|| self.generation.unreadable(&put.key))?;
+                let kept = self.read_value(&put.key, previous.clone().unwrap_or_default())?;
                 rows::encode_value(head, kept.content_type.as_deref(), &kept.value)
             }
         };
-        self.record(false, &put.key, &row, previous.as_deref().unwrap_or_default());
-        self.set(rows::row(KEY, &put.key), Some(row));
+        let stored = self.store(&put.key, row)?;
+        self.record(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
         Ok(())
+    }
+
+    /// Sets the row of a key. Returns the row, or its stub if it is large.
+    fn store(&mut self, key: &[u8], row: Bytes) -> Result<Bytes, StateError> {
+        let engine = self.generation.engine()?;
+        let name = rows::row(KEY, key);
+        if !engine.values().takes(row.len()) {
+            self.set(name, Some(row.clone()));
+            return Ok(row);
+        }
+        let summary = rows::summary(&row).ok_or_else(|| self.generation.unreadable(key))?;
+        let stub = engine.separate(&row, &summary, &mut self.batch.rows)?;
+        self.set(name.clone(), Some(stub.clone()));
+        self.batch.bytes += row.len();
+        self.batch.separated.insert(name, row);
+        Ok(stub)
+    }
+
+    fn read_value(&self, key: &[u8], stored: Bytes) -> Result<Versioned, StateError> {
+        let row = self.generation.engine()?.values().current().resolve(stored)?;
+        rows::parse_row(&row).ok_or_else(|| self.generation.unreadable(key))
     }
 
     /// Sets a key with all its numbers, or removes it.
     pub(super) fn load_key(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
         let before = self.row(key)?.and_then(|(_, head)| head.lease);
         self.move_key(key, before, found.as_ref().and_then(|found| found.lease))?;
-        let row = found.map(|Versioned { value, content_type, create_revision, modify_revision, version, lease }| {
-            let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
-            rows::encode_value(head, content_type.as_deref(), &value)
-        });
-        self.set(rows::row(KEY, key), row);
-        Ok(())
+        let Some(Versioned { value, content_type, create_revision, modify_revision, version, lease }) = found else {
+            self.set(rows::row(KEY, key), None);
+            return Ok(());
+        };
+        let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
+        self.store(key, rows::encode_value(head, content_type.as_deref(), &value)).map(drop)
     }
 
     fn delete(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
@@ -247,6 +269,7 @@ impl Applier<'_> {
         self.part.events += 1;
         self.batch.has_several |= at.nth > 0;
         self.progress.replaced += previous.len() as u64;
+        self.batch.bytes += separated_len(previous);
         if let Some(history) = &mut self.progress.applied.history {
             let address = history.end;
             let start = Start { address, after: if at.nth == 0 { at.completed() } else { at.revision } };

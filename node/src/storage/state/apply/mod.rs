@@ -80,7 +80,9 @@ pub(super) struct Applier<'a> {
 struct Batch {
     /// `None`: removed.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// Bytes of the rows.
+    /// The whole rows behind its stubs, for the cache.
+    separated: BTreeMap<Vec<u8>, Bytes>,
+    /// Bytes of the rows, and of the large values that they add or replace.
     bytes: usize,
     /// Records for the event log, and their start.
     events: Option<(Start, Vec<u8>)>,
@@ -171,7 +173,8 @@ impl<'a> Applier<'a> {
         engine.commit(&batch.rows, applied.position)?;
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
-                self.state.cache.change(key, value);
+                let whole = value.map(|stored| batch.separated.remove(&row).unwrap_or(stored));
+                self.state.cache.change(key, whole);
             }
         }
         self.state.avoid_cache.store(applied.is_amid_a_write(), Ordering::SeqCst);
@@ -271,10 +274,11 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
+    pub(super) fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
         let present = self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value));
         if version > present.unwrap_or_default() {
             self.state.raise_format(version)?;
+            self.generation.engine()?.values().allow_formats_of(version);
             self.set(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
             self.configured = true;
         }
@@ -311,14 +315,19 @@ impl<'a> Applier<'a> {
         Ok(found)
     }
 
+    /// A row, or its stub.
     fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         if let Some(pending) = self.batch.rows.get(row) {
             return Ok(pending.clone());
         }
-        if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key)) {
+        let engine = self.generation.engine()?;
+        // The cache has no stubs.
+        if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key))
+            && !engine.values().takes(cached.len())
+        {
             return Ok(Some(cached));
         }
-        self.generation.engine()?.get(row)
+        engine.get_stored(row)
     }
 
     fn get_decoded<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, StateError> {
@@ -328,6 +337,7 @@ impl<'a> Applier<'a> {
 
     fn set(&mut self, row: Vec<u8>, value: Option<Bytes>) {
         self.batch.bytes += row.len() + value.as_ref().map_or(0, Bytes::len);
+        self.batch.separated.remove(&row);
         self.batch.rows.insert(row, value);
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lsm_tree::compaction::{CompactionStrategy, Leveled};
@@ -15,6 +16,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::storage::Position;
 use crate::storage::state::event_log::EventLog;
 use crate::storage::state::pace::Pace;
+use crate::storage::state::values::ValueLog;
 use crate::storage::state::view::{Memtable, Tables, View};
 use crate::storage::state::{REPLACE, StateError};
 
@@ -33,7 +35,16 @@ const MAX_MEMTABLE: u64 = TABLE / 2;
 const TOGETHER: u8 = 16;
 
 /// No memtable is flushed while there are more runs in the first level: reads would have to look into each.
-pub(super) const RUNS: usize = 2 * TOGETHER as usize;
+const RUNS: usize = 2 * TOGETHER as usize;
+
+/// With more runs, merges hurry, and each batch waits [`DELAY_PER_RUN`] for each further run. So writers slow down
+/// gradually before they would have to stop.
+const MANY_RUNS: usize = RUNS * 3 / 4;
+const DELAY_PER_RUN: Duration = Duration::from_millis(2);
+
+/// Fewer bytes of events are not worth a sync.
+#[cfg(not(simulated))]
+const UNSYNCED_EVENTS: u64 = 256 << 10;
 
 /// 64 MiB: the size of a table.
 const TABLE: u64 = 64 << 20;
@@ -50,6 +61,7 @@ pub(super) struct EngineShared {
     pub(super) numbers: SequenceNumberCounter,
     pub(super) pace: Arc<Pace>,
     pub(super) events: Arc<EventLog>,
+    pub(super) values: ValueLog,
     pub(super) status: Mutex<Status>,
     /// Notified of every change of `status.changes`, and at the end.
     pub(super) changed: Condvar,
@@ -94,6 +106,12 @@ impl Status {
         self.failed.is_none() && self.is_full(cache_bytes, 2)
     }
 
+    /// How long a batch waits because the merges are behind.
+    pub(super) fn delay(&self) -> Option<Duration> {
+        let excess = self.view.tables.runs.saturating_sub(MANY_RUNS);
+        (excess > 0).then(|| DELAY_PER_RUN * excess as u32)
+    }
+
     pub(super) fn check(&self) -> Result<(), StateError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -120,6 +138,7 @@ impl EngineShared {
             (status.view.sealed.rows.clone(), status.committed)
         };
         self.events.sync()?;
+        self.values.sync()?;
         let number = self.numbers.next();
         let mut steps = self.pace.steps();
         let rows = rows.iter().map(|(row, value)| {
@@ -138,6 +157,16 @@ impl EngineShared {
             status.flushed = batches;
         })?;
         Ok(true)
+    }
+
+    /// Syncs the history and the value log as they grow. That gives no other thread work, so it returns false.
+    #[cfg(not(simulated))]
+    pub(super) fn sync_logs(&self) -> lsm_tree::Result<bool> {
+        self.events.sync_beyond(UNSYNCED_EVENTS)?;
+        if self.values.is_worth_a_sync() {
+            self.values.sync()?;
+        }
+        Ok(false)
     }
 
     /// Merges some tables. Returns false if the strategy finds nothing to do.

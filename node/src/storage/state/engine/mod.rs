@@ -8,8 +8,8 @@
 //!
 //! - A crash loses the memtables. The log has their entries: it is purged only up to [`Engine::flushed`].
 //! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for its lock.
-//! - The [`EventLog`] is synced before each flush, because rows name its records. A third thread syncs it as it grows,
-//!   so that no sync is long.
+//! - The [`EventLog`] and the [`ValueLog`] are synced before each flush, because rows point into them. A third thread
+//!   syncs them as they grow, so that no sync is long.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 mod background;
@@ -26,16 +26,17 @@ use bytes::Bytes;
 use lsm_tree::compaction::CompactionStrategy;
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub(super) use self::background::MERGE;
-use self::background::{EngineShared, Mark, RUNS, Status};
+use self::background::{EngineShared, Mark, Status};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
 use super::StateError;
 use super::event_log::{EventLog, Start};
 use super::pace::{Merges, Pace};
+use super::values::{self, ValueLog};
 use super::view::{Memtable, Tables, View};
-use crate::storage::Position;
+use crate::storage::{OpenError, Position};
 
 /// An eighth of the cache is for blocks of tables, which listings and misses read. The rest is for rows.
 const BLOCKS_SHARE: u64 = 8;
@@ -93,6 +94,7 @@ impl Engine {
             numbers,
             pace,
             events,
+            values: ValueLog::new(&dir.join("values")),
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
@@ -110,7 +112,7 @@ impl Engine {
         for (name, can_wait, step) in [
             ("state-flush", false, EngineShared::flush as fn(&EngineShared) -> _),
             ("state-merge", true, EngineShared::merge_some),
-            ("state-history", false, |shared| Ok(shared.events.sync_beyond(0).map(|()| false)?)),
+            ("state-sync", false, EngineShared::sync_logs),
         ] {
             let shared = self.shared.clone();
             self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -128,8 +130,19 @@ impl Engine {
         cache_bytes - cache_bytes / BLOCKS_SHARE
     }
 
-    /// Reads one row.
+    /// Reads one whole row.
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+        let status = self.shared.status.lock();
+        let in_memory = status.view.get_from_memory(row);
+        let tables = status.view.tables.clone();
+        let values = self.values().current();
+        drop(status);
+        let stored = in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.error(error))?;
+        stored.map(|stored| values.resolve(stored)).transpose()
+    }
+
+    /// Reads one row, or its stub.
+    pub(super) fn get_stored(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         let tables = {
             let status = self.shared.status.lock();
             if let Some(found) = status.view.get_from_memory(row) {
@@ -140,21 +153,55 @@ impl Engine {
         (tables.get)(row).map_err(|error| self.shared.error(&error))
     }
 
-    /// Whether [`Self::get`] would search the tables for this row.
-    pub(in crate::storage) fn needs_tables(&self, row: &[u8]) -> bool {
+    /// Whether [`Self::get`] would read a file for this row.
+    pub(in crate::storage) fn needs_disk(&self, row: &[u8]) -> bool {
         let view = &self.shared.status.lock().view;
-        view.tables.bytes > 0 && view.get_from_memory(row).is_none()
+        match view.get_from_memory(row) {
+            Some(stored) => stored.is_some_and(|stored| values::separated_len(&stored) > 0),
+            None => view.tables.bytes > 0,
+        }
     }
 
     /// Shows all batches up to now, and none that come later. Touches no disk.
     pub(in crate::storage) fn snapshot(&self) -> Snapshot {
-        Snapshot { view: self.shared.status.lock().view.clone(), shared: self.shared.clone() }
+        // Under this lock, no flush can let the collector drop a value of the view.
+        let status = self.shared.status.lock();
+        Snapshot { view: status.view.clone(), values: self.values().current(), shared: self.shared.clone() }
+    }
+
+    /// Shows the batches that are on the disk.
+    pub(super) fn flushed_snapshot(&self) -> Snapshot {
+        let mut snapshot = self.snapshot();
+        snapshot.view.memtable = Memtable::default();
+        snapshot.view.sealed = Memtable::default();
+        snapshot
+    }
+
+    /// Appends a large row to the value log, and returns its stub. Commit `batch` before any other writer calls this.
+    /// Blocks.
+    pub(in crate::storage) fn separate(
+        &self,
+        row: &[u8],
+        summary: &[u8],
+        batch: &mut Rows,
+    ) -> Result<Bytes, StateError> {
+        let (stub, end) = self.values().append(row, summary).map_err(|error| self.error(error))?;
+        batch.insert(values::END.to_vec(), Some(end.to_le_bytes().to_vec().into()));
+        Ok(stub)
+    }
+
+    /// Writes a batch that is not in the log. Waits only if the memtable has no room.
+    pub(in crate::storage) fn amend(&self, rows: &Rows) -> Result<(), StateError> {
+        self.commit(rows, None)
     }
 
     /// Writes a batch that ends at a position of the log. Waits while the disk is too slow.
     pub(in crate::storage) fn commit(&self, rows: &Rows, position: Option<Position>) -> Result<(), StateError> {
         let shared = &self.shared;
         let mut status = shared.status.lock();
+        if let Some(delay) = status.delay().filter(|_| position.is_some()) {
+            MutexGuard::unlocked(&mut status, || std::thread::sleep(delay));
+        }
         while status.must_wait(shared.cache_bytes) {
             shared.wait(&mut status);
         }
@@ -162,12 +209,13 @@ impl Engine {
         for (row, value) in rows {
             status.view.memtable.insert(row, value.clone());
         }
-        status.committed = Mark { batches: status.committed.batches + 1, position };
+        status.committed =
+            Mark { batches: status.committed.batches + 1, position: position.or(status.committed.position) };
         let is_full = status.is_full(shared.cache_bytes, 1);
         let is_flushing = !status.view.sealed.rows.is_empty();
-        shared.pace.hurry.store(is_full && is_flushing || status.view.tables.runs > RUNS * 3 / 4, Relaxed);
+        shared.pace.hurry.store(is_full && is_flushing || status.delay().is_some(), Relaxed);
         // The thread that flushes looks again by itself when it is done.
-        if is_full && !is_flushing {
+        if is_full && !is_flushing || shared.values.is_worth_a_sync() {
             shared.note_change(&mut status);
         }
         Ok(())
@@ -185,7 +233,24 @@ impl Engine {
 
     /// Whether a batch and its events will certainly not wait for the disk.
     pub(in crate::storage) fn is_calm(&self) -> bool {
-        self.shared.events.is_calm() && !self.shared.status.lock().must_wait(self.shared.cache_bytes)
+        let status = self.shared.status.lock();
+        self.events().is_calm() && !status.must_wait(self.shared.cache_bytes) && status.delay().is_none()
+    }
+
+    /// The large rows.
+    pub(in crate::storage) fn values(&self) -> &ValueLog {
+        &self.shared.values
+    }
+
+    /// Opens the files of the value log that the tables point into.
+    pub(in crate::storage) fn open_values(&self) -> Result<(), OpenError> {
+        let end = self.snapshot().values_end().map_err(|error| OpenError::Damaged(error.0))?;
+        self.values().open(end)
+    }
+
+    /// Whether long work should end, see [`Self::end_merges`].
+    pub(super) fn is_closing(&self) -> bool {
+        self.shared.pace.ended.load(Relaxed)
     }
 
     /// The history of the keys. The ring's engine keeps no history, so its event log stays empty.
@@ -227,7 +292,12 @@ impl Engine {
         while status.failed.is_none() && status.flushed.batches < all.batches {
             self.shared.wait(&mut status);
         }
-        status.check().map(|()| all.position)
+        status.check()?;
+        drop(status);
+        // A simulated world has no thread for this.
+        #[cfg(simulated)]
+        self.collect_values(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
+        Ok(all.position)
     }
 
     /// Writes rows straight into tables. `fill` gets a function that takes them, in order. They are on the disk
@@ -255,20 +325,29 @@ impl Engine {
         self.shared.step(|| self.shared.merge(strategy)).map(drop)
     }
 
-    /// Bytes of all tables.
+    /// Bytes of the tables and the value log.
     pub(in crate::storage) fn bytes(&self) -> u64 {
+        self.table_bytes() + self.values().bytes()
+    }
+
+    pub(super) fn table_bytes(&self) -> u64 {
         self.shared.status.lock().view.tables.bytes
     }
 
-    /// Bytes of tables that were written since the engine was opened.
+    /// A number that changes with the tables.
+    pub(super) fn tables_number(&self) -> u64 {
+        self.shared.status.lock().view.tables.number
+    }
+
+    /// Bytes of tables and values that were written since the engine was opened.
     pub(super) fn written(&self) -> u64 {
-        self.shared.status.lock().written
+        self.shared.status.lock().written + self.values().written()
     }
 
     /// Bytes that the next merge writes at most, before it deletes the old tables. 0 while one is under way, and when the
     /// engine can merge no more.
     pub(in crate::storage) fn merge_bytes(&self) -> u64 {
-        if self.shared.merging.is_locked() || self.ran_out() { 0 } else { self.bytes().min(MERGE) }
+        if self.shared.merging.is_locked() || self.ran_out() { 0 } else { self.table_bytes().min(MERGE) }
     }
 
     /// Whether a write found no space.

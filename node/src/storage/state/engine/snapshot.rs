@@ -9,17 +9,28 @@ use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
 use crate::storage::state::StateError;
+use crate::storage::state::values::{self, Values};
 use crate::storage::state::view::{Range, View, ViewRows};
 
-/// All batches up to a moment.
+/// All batches up to a moment. It returns rows as they are stored, so large ones are stubs.
+#[derive(Clone)]
 pub(in crate::storage) struct Snapshot {
     pub(super) shared: Arc<EngineShared>,
     pub(super) view: View,
+    /// The values of its stubs.
+    pub(in crate::storage) values: Values,
 }
 
 impl Snapshot {
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         self.view.get(row).map_err(|error| self.shared.error(&error))
+    }
+
+    /// The address after its last value in the value log.
+    pub(in crate::storage) fn values_end(&self) -> Result<u64, StateError> {
+        let Some(row) = self.get(values::END)? else { return Ok(0) };
+        let end = row.as_array().copied().map(u64::from_le_bytes).filter(|end| *end < 1 << 63);
+        end.ok_or_else(|| self.shared.error(&lsm_tree::Error::Unrecoverable))
     }
 
     /// Rows in order. They stay as they are after the snapshot was dropped.

@@ -17,9 +17,14 @@ mod model;
 mod random;
 mod reads;
 mod starts;
+mod values;
 mod writes;
 
 const CACHE: u64 = 1 << 20;
+
+pub(in crate::storage) fn roomy_disk() -> DiskState {
+    DiskState { free_bytes: 1 << 40, ..DiskState::default() }
+}
 
 pub(super) fn open(dir: &TempDir) -> State {
     State::open(dir.path(), CACHE).unwrap()

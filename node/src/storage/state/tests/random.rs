@@ -1,5 +1,5 @@
 //! The state and its watches beside the [model](super::model), on random sequences of writes, transactions, historical
-//! reads, compactions, crashes and snapshots. `SEEDS=1000` runs more of them.
+//! reads, compactions, conversions, crashes and snapshots. `SEEDS=1000` runs more of them.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -152,6 +152,7 @@ impl Run {
             }
             56 => Operation::Compact(self.revision()).into(),
             57 if self.one_in(4) => ClusterOperation::SkipRevisions { count: 1_000 }.into(),
+            58 | 59 => ClusterOperation::RaiseVersion(ClusterVersion::NEWEST).into(),
             _ => Operation::Put(self.put(), condition).into(),
         };
         let key = self.one_in(8).then(|| format!("retry {}", self.dice.random_range(0..3)));
@@ -356,6 +357,16 @@ impl Run {
                 self.watch(keys, from.max(self.model.floor.unwrap_or(0)));
             }
             16..32 if !self.watchers.is_empty() => self.check_watch().await,
+            32..36 => {
+                let value_bytes = |state: &State| state.generation().engine().unwrap().values().bytes();
+                let before = value_bytes(&self.state);
+                self.state.maintain_values(roomy_disk()).unwrap();
+                match value_bytes(&self.state).cmp(&before) {
+                    std::cmp::Ordering::Less => self.note("collected values"),
+                    std::cmp::Ordering::Greater => self.note("converted values"),
+                    std::cmp::Ordering::Equal => {}
+                }
+            }
             _ => {}
         }
         self.check_reads();
@@ -378,5 +389,5 @@ async fn the_state_agrees_with_the_model() {
         seen = std::mem::take(&mut run.seen);
     }
     eprintln!("{seen:?}");
-    assert_eq!(seen.len(), 6, "a situation did not occur: {seen:?}");
+    assert_eq!(seen.len(), 8, "a situation did not occur: {seen:?}");
 }

@@ -1,0 +1,99 @@
+//! Two threads that look after both keyspaces: one measures them, and one frees their memory and disk space.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::DiskSpace;
+use super::disk::{DiskMonitor, DiskUser};
+use super::ring::RingSpace;
+use super::state::State;
+
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+/// 2 s: soon after a load, and too seldom to cost anything.
+const TIDY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The threads end when this is dropped. A simulated world has none.
+pub(super) struct Maintenance {
+    keyspaces: Arc<Keyspaces>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+struct Keyspaces {
+    state: Arc<State>,
+    ring: Arc<RingSpace>,
+    disk: Arc<DiskMonitor>,
+    ring_bytes: AtomicU64,
+    is_closing: AtomicBool,
+}
+
+impl Maintenance {
+    pub(super) fn start(state: Arc<State>, ring: Arc<RingSpace>, disk: Arc<DiskMonitor>) -> io::Result<Self> {
+        let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
+        let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
+        if cfg!(not(simulated)) {
+            this.repeat("state-measure", MEASURE_INTERVAL, Keyspaces::measure)?;
+            this.repeat("state-tidy", TIDY_INTERVAL, Keyspaces::tidy)?;
+        }
+        Ok(this)
+    }
+
+    /// Bytes of the ring's files, as last measured.
+    pub(super) fn ring_bytes(&self) -> u64 {
+        self.keyspaces.ring_bytes.load(Ordering::Relaxed)
+    }
+
+    fn repeat(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
+        let keyspaces = self.keyspaces.clone();
+        self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            while !keyspaces.is_closing.load(Ordering::SeqCst) {
+                work(&keyspaces);
+                std::thread::park_timeout(interval);
+            }
+        })?);
+        Ok(())
+    }
+}
+
+impl Keyspaces {
+    fn measure(&self) {
+        self.ring_bytes.store(self.ring.measure(), Ordering::Relaxed);
+        let merge = self.state.merge_bytes();
+        self.disk.update(|measured| measured.needs(DiskUser::Kv).merge = merge);
+    }
+
+    fn tidy(&self) {
+        // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+        // Files need space. Without it the engine could not be used until it is opened again.
+        if self.disk.state().space == DiskSpace::Critical || self.state.ran_out_of_space() {
+            return;
+        }
+        self.ring.allow_formats_of(self.state.version());
+        let results = [
+            self.state.rest(self.disk.state()),
+            self.state.maintain_values(self.disk.state()),
+            self.ring.rest(self.disk.state()),
+            self.ring.maintain_values(self.disk.state()),
+        ];
+        for error in results.into_iter().filter_map(Result::err) {
+            log::warn!("{error}");
+        }
+    }
+}
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.keyspaces.is_closing.store(true, Ordering::SeqCst);
+        self.keyspaces.state.end_merges();
+        self.keyspaces.ring.end_merges();
+        for thread in self.threads.drain(..) {
+            thread.thread().unpark();
+            if thread.join().is_err() {
+                log::error!("a thread that maintains the storage panicked");
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Large values: who reads them, when their space returns, and what a crash leaves of them.
+
+use std::ops::ControlFlow::Continue;
+use std::sync::mpsc;
+
+use muster_api::txn::Relation;
+
+use super::*;
+use crate::model::{Compare, Field, Step, Txn};
+use crate::storage::disk_reads::DiskReads;
+
+const KEYS: u64 = 100;
+const SIZE: usize = 1_000;
+
+fn write(state: &State, write: impl Into<Write>) -> Outcome {
+    apply(state, state.applied().unwrap().index + 1, 0, write.into())
+}
+
+fn upgrade(state: &State) {
+    write(state, ClusterOperation::RaiseVersion(ClusterVersion::NEWEST));
+}
+
+fn fill(state: &State, keys: impl Iterator<Item = u64>) {
+    for key in keys {
+        let revision = state.progress().borrow().revision;
+        write(state, put(&format!("k{key:03}"), &format!("{revision:SIZE$}")));
+    }
+}
+
+fn filled() -> (TempDir, State) {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    upgrade(&state);
+    fill(&state, 0..KEYS);
+    (dir, state)
+}
+
+fn compact(state: &State) {
+    let revision = state.progress().borrow().revision;
+    write(state, Operation::Compact(revision));
+    let now = *state.progress().borrow();
+    state.delete_history(&now).unwrap();
+}
+
+fn folder(dir: &TempDir) -> PathBuf {
+    dir.path().join("1/values")
+}
+
+/// The size of the value log's files, in values.
+fn stored(dir: &TempDir) -> u64 {
+    let bytes: u64 = files(&folder(dir)).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
+    bytes / (SIZE + rows::MAX_HEADER + "text/plain".len()) as u64
+}
+
+#[test]
+fn listings_of_keys_and_writes_read_no_value() {
+    let (dir, state) = filled();
+    files(&folder(&dir)).iter().for_each(|file| fs::remove_file(file).unwrap());
+    assert!(state.reader().unwrap().page(&everything()).is_err());
+    let compare = Compare { keys: Keys::ALL, relation: Relation::Equal, field: Field::Version(1) };
+    let txn = Txn { compares: vec![compare], then: vec![Step::Put(Put::new("k000", "new"))], otherwise: Vec::new() };
+    assert!(matches!(write(&state, Operation::Txn(txn.into())), Outcome::Txn { path, .. } if path == [true]));
+    write(&state, delete_prefix("k"));
+    let old_keys = PageQuery { keys_only: true, revision: Some(KEYS + 1), ..everything() };
+    assert_eq!(keys(&state, &old_keys).len() as u64, KEYS);
+}
+
+#[test]
+fn a_value_is_stored_once_and_goes_with_its_history() {
+    let (dir, state) = filled();
+    let first = page(&state, &everything());
+    let early_reader = state.reader().unwrap();
+    fill(&state, (0..KEYS).chain(0..KEYS));
+    state.persist().unwrap();
+    state.maintain_values(roomy_disk()).unwrap();
+    assert_eq!(stored(&dir), 3 * KEYS);
+    assert_eq!(page(&state, &PageQuery { revision: Some(first.revision), ..everything() }), first);
+    assert!(state.history_bytes() > 2 * KEYS * SIZE as u64, "the replaced values count for the history");
+    assert_eq!(open(&crashed_copy(&dir)).history_bytes(), state.history_bytes());
+
+    state.limit_history(0);
+    compact(&state);
+    state.maintain_values(roomy_disk()).unwrap();
+    assert_eq!(early_reader.page(&everything()).unwrap(), first);
+    drop(early_reader);
+    assert!(stored(&dir) < KEYS * 5 / 4, "{}", stored(&dir));
+}
+
+#[test]
+fn a_long_reader_does_not_let_the_collector_fill_the_disk() {
+    let (dir, state) = filled();
+    fill(&state, (0..KEYS).step_by(3));
+    compact(&state);
+    let before = stored(&dir);
+    let reader = state.reader().unwrap();
+    let full =
+        DiskState { space: DiskSpace::Low, free_bytes: 40 * SIZE as u64, needed_bytes: u64::MAX, ..roomy_disk() };
+    state.maintain_values(full).unwrap();
+    assert!(stored(&dir) < before + 20);
+    drop(reader);
+    state.maintain_values(full).unwrap();
+    assert!(stored(&dir) < before - 15, "{} of {before}", stored(&dir));
+}
+
+#[test]
+fn a_crash_amid_a_collection_loses_nothing() {
+    let (dir, state) = filled();
+    fill(&state, (0..KEYS).filter(|key| key % 4 > 0));
+    compact(&state);
+    let expected = page(&state, &everything());
+    let before = crashed_copy(&dir);
+    // The crash loses this delete, so the collector must not rely on it.
+    write(&state, delete_prefix("k"));
+    state.maintain_values(roomy_disk()).unwrap();
+    assert!(stored(&dir) < stored(&before));
+    let amid = crashed_copy(&dir);
+    copy(&folder(&before), &folder(&amid));
+    fs::write(folder(&amid).join("unfinished"), [7; 10 * SIZE]).unwrap();
+    assert_eq!(page(&open(&amid), &everything()), expected);
+    assert_eq!(stored(&amid), stored(&dir));
+}
+
+#[test]
+fn a_start_refuses_a_missing_or_short_file() {
+    let (dir, state) = filled();
+    fill(&state, (0..KEYS / 2).filter(|key| key % 4 > 0));
+    compact(&state);
+    state.maintain_values(roomy_disk()).unwrap();
+    drop(state);
+    for file in files(&folder(&dir)) {
+        let bytes = fs::read(&file).unwrap();
+        fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Damaged(_))), "{file} is short");
+        fs::remove_file(&file).unwrap();
+        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Damaged(_))), "{file} is missing");
+        fs::write(&file, bytes).unwrap();
+    }
+    assert_eq!(keys(&open(&dir), &everything()).len() as u64, KEYS);
+}
+
+#[test]
+fn a_conversion_continues_after_crashes() {
+    let mut dir = tempfile::tempdir().unwrap();
+    let mut state = with_history(&dir);
+    fill(&state, 0..KEYS);
+    let expected = page(&state, &everything());
+    state.maintain_values(roomy_disk()).unwrap();
+    assert!(!folder(&dir).exists(), "the previous release can still open the data dir");
+    upgrade(&state);
+    for _ in 0..KEYS / 4 + 1 {
+        state.maintain_values(roomy_disk()).unwrap();
+        state.persist().unwrap();
+        state.maintain_values(roomy_disk()).unwrap();
+        state.applier.lock().ahead = true;
+        drop(state);
+        dir = crashed_copy(&dir);
+        state = open(&dir);
+        assert_eq!(page(&state, &everything()), expected);
+    }
+    assert_eq!(stored(&dir), KEYS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_scans_let_short_ones_pass_and_end_with_their_clients() {
+    let (_dir, state) = filled();
+    let reads = DiskReads::new(Arc::new(state));
+    let (running, scans) = mpsc::channel();
+    let mut clients = tokio::task::JoinSet::new();
+    for _ in 0..8 {
+        let reads = reads.clone();
+        let running = running.clone();
+        let endless = move |reader: &Reader| -> Result<(), _> {
+            running.send(()).unwrap();
+            loop {
+                reader.moment(None)?.scan(&Keys::ALL, None, |_| Ok(Continue(())))?;
+                std::thread::yield_now();
+            }
+        };
+        clients.spawn(async move { reads.scan(endless).await });
+        scans.recv().unwrap();
+    }
+    assert!(reads.scan(|reader| reader.get(b"k000", None)).await.unwrap().is_some());
+    drop((clients, running));
+    assert!(scans.recv().is_err(), "all scans have ended");
+}

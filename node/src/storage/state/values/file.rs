@@ -1,0 +1,197 @@
+//! A file of the value log. It covers a range of addresses.
+//!
+//! ```text
+//! name              content
+//! START             plain:  all bytes of the range
+//! START-END-BYTES   packed: BYTES bytes of extents; then u64 address and u32 length of each; then their u32 CRC-32
+//! ```
+//!
+//! An extent is a run of adjacent values. A packed file lacks the garbage between its extents.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use super::Pointer;
+use crate::storage::OpenError;
+use crate::storage::log::{u32_at, u64_at};
+
+/// The name of a packed file until it is complete.
+pub(super) const UNFINISHED: &str = "unfinished";
+/// The buffer for copying values.
+pub(super) const BUFFER: usize = 256 << 10;
+
+#[derive(Debug)]
+pub(super) struct ValueFile {
+    pub(super) path: PathBuf,
+    pub(super) start: u64,
+    /// It grows while values are appended.
+    end: AtomicU64,
+    /// `None`: the file is plain.
+    extents: Option<Box<[Extent]>>,
+    /// The file is deleted after its last reader.
+    doomed: AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Extent {
+    address: u64,
+    offset: u32,
+    length: u32,
+}
+
+impl Extent {
+    fn end(&self) -> u64 {
+        self.address.saturating_add(self.length.into())
+    }
+}
+
+fn bytes_of(extents: &[Extent]) -> u32 {
+    extents.last().map_or(0, |last| last.offset.saturating_add(last.length))
+}
+
+impl ValueFile {
+    fn new(path: PathBuf, start: u64, end: u64, extents: Option<Box<[Extent]>>) -> Self {
+        Self { path, start, end: end.into(), extents, doomed: false.into() }
+    }
+
+    /// Creates an empty plain file.
+    pub(super) fn create(dir: &Path, start: u64) -> io::Result<(Self, File)> {
+        let path = dir.join(format!("{start:020}"));
+        let handle = File::create(&path)?;
+        Ok((Self::new(path, start, start, None), handle))
+    }
+
+    /// `None`: the name is not that of a value file.
+    pub(super) fn open(path: PathBuf) -> Result<Option<Self>, OpenError> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let numbers: Vec<u64> = name.split('-').map(str::parse).collect::<Result<_, _>>().unwrap_or_default();
+        let failed = |error| OpenError::io("read", &path, error);
+        let length = fs::metadata(&path).map_err(failed)?.len();
+        match numbers[..] {
+            [start] => Ok(Some(Self::new(path, start, start.saturating_add(length), None))),
+            [start, end, bytes] => {
+                let mut index = vec![0; length.saturating_sub(bytes) as usize];
+                File::open(&path).and_then(|file| file.read_exact_at(&mut index, bytes)).map_err(failed)?;
+                let extents = parse_index(&index).filter(|extents| u64::from(bytes_of(extents)) == bytes);
+                let extents = extents.ok_or_else(|| OpenError::damaged(&path, bytes, "its index cannot be read"))?;
+                Ok(Some(Self::new(path, start, end, Some(extents))))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// The first address after its range.
+    pub(super) fn end(&self) -> u64 {
+        self.end.load(SeqCst)
+    }
+
+    pub(super) fn set_end(&self, end: u64) {
+        self.end.store(end, SeqCst);
+    }
+
+    pub(super) fn is_packed(&self) -> bool {
+        self.extents.is_some()
+    }
+
+    /// Bytes of its values.
+    pub(super) fn bytes(&self) -> u64 {
+        self.extents.as_deref().map_or_else(|| self.end() - self.start, |extents| bytes_of(extents).into())
+    }
+
+    /// Where a value begins in the file, if the file has all of it.
+    pub(super) fn offset_of(&self, pointer: Pointer) -> Option<u64> {
+        let end = pointer.address.checked_add(pointer.length.into())?;
+        let Some(extents) = &self.extents else {
+            return pointer.address.checked_sub(self.start).filter(|_| end <= self.end());
+        };
+        let before = &extents[..extents.partition_point(|extent| extent.address <= pointer.address)];
+        let extent = before.last().filter(|extent| end <= extent.end())?;
+        Some(u64::from(extent.offset) + (pointer.address - extent.address))
+    }
+
+    /// Deletes the file after its last reader.
+    pub(super) fn doom(&self) {
+        self.doomed.store(true, SeqCst);
+    }
+}
+
+impl Drop for ValueFile {
+    fn drop(&mut self) {
+        if *self.doomed.get_mut()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            log::warn!("{}: cannot remove: {error}; the next start tries again", self.path.display());
+        }
+    }
+}
+
+fn parse_index(index: &[u8]) -> Option<Box<[Extent]>> {
+    let (entries, checksum) = index.split_last_chunk()?;
+    let mut extents = Vec::new();
+    for entry in entries.as_chunks::<12>().0 {
+        extents.push(Extent { address: u64_at(entry, 0), offset: bytes_of(&extents), length: u32_at(entry, 8) });
+    }
+    (crc32fast::hash(entries) == u32::from_le_bytes(*checksum)).then(|| extents.into())
+}
+
+/// Writes a packed file. A folder has one packer at a time.
+#[derive(Debug)]
+pub(super) struct Packer {
+    dir: PathBuf,
+    start: u64,
+    writer: BufWriter<File>,
+    extents: Vec<Extent>,
+}
+
+impl Packer {
+    pub(super) fn create(dir: &Path, start: u64) -> io::Result<Self> {
+        let writer = BufWriter::with_capacity(BUFFER, File::create(dir.join(UNFINISHED))?);
+        Ok(Self { dir: dir.to_owned(), start, writer, extents: Vec::new() })
+    }
+
+    /// The address after the last value.
+    pub(super) fn end(&self) -> u64 {
+        self.extents.last().map_or(self.start, Extent::end)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        bytes_of(&self.extents).into()
+    }
+
+    /// Adds a value at [`Self::end`] or later.
+    pub(super) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
+        let new = Extent { address, offset: bytes_of(&self.extents), length: value.len() as u32 };
+        match self.extents.last_mut() {
+            Some(last) if last.end() == address => last.length += new.length,
+            _ => self.extents.push(new),
+        }
+        self.writer.write_all(value)
+    }
+
+    /// Completes the file for the addresses before `end`. The caller syncs the folder.
+    pub(super) fn finish(mut self, end: u64) -> io::Result<ValueFile> {
+        let mut index = Vec::new();
+        for extent in &self.extents {
+            index.extend(extent.address.to_le_bytes());
+            index.extend(extent.length.to_le_bytes());
+        }
+        index.extend(crc32fast::hash(&index).to_le_bytes());
+        self.writer.write_all(&index)?;
+        self.writer.flush()?;
+        self.writer.get_ref().sync_all()?;
+        let path = self.dir.join(format!("{:020}-{end}-{}", self.start, self.bytes()));
+        fs::rename(self.dir.join(UNFINISHED), &path)?;
+        Ok(ValueFile::new(path, self.start, end, Some(self.extents.as_slice().into())))
+    }
+}
+
+impl Drop for Packer {
+    /// After an error, a full disk needs the space back.
+    fn drop(&mut self) {
+        let _: Result<_, _> = fs::remove_file(self.dir.join(UNFINISHED));
+    }
+}

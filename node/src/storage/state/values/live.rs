@@ -1,0 +1,121 @@
+//! Finds the values that the tree or the history points to, in the order of their addresses.
+//!
+//! Each pass reads all rows and events, and keeps the lowest addresses that no pass has returned yet. So the memory does
+//! not grow with the data.
+
+use super::{Pointer, Stub};
+use crate::memory;
+use crate::storage::state::{Contents, RowIter, Snapshot, StateError, records};
+
+/// A pass keeps up to two million pointers, which take 32 MiB.
+const MAX_POINTERS: usize = if cfg!(test) { 16 } else { 2 << 20 };
+/// A step reads this many rows, or this many bytes of events. That takes about a millisecond.
+const STEP_ROWS: usize = 2_048;
+const STEP_BYTES: usize = 256 << 10;
+
+/// The result of a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::storage) enum Search {
+    Found(Pointer),
+    /// A pass is under way.
+    Continues,
+    Done,
+}
+
+/// A search for the live values of a snapshot.
+pub(in crate::storage) struct LiveValues {
+    snapshot: Snapshot,
+    events: Contents,
+    /// The addresses that no pass has covered.
+    remaining: std::ops::Range<u64>,
+    pass: Option<Pass>,
+    found: std::vec::IntoIter<Pointer>,
+}
+
+struct Pass {
+    rows: Option<RowIter>,
+    next_event: u64,
+    lowest: LowestPointers,
+}
+
+/// All pointers in a range of addresses. The range shrinks when there are too many.
+struct LowestPointers {
+    range: std::ops::Range<u64>,
+    pointers: Vec<Pointer>,
+}
+
+impl LiveValues {
+    /// `events` must be at least as new as the snapshot.
+    pub(in crate::storage) fn new(mut snapshot: Snapshot, events: Contents) -> Result<Self, StateError> {
+        // Otherwise, the files that the collector replaces would stay until the search ends.
+        snapshot.values.files.clear();
+        Ok(Self { remaining: 0..snapshot.values_end()?, snapshot, events, pass: None, found: Vec::new().into_iter() })
+    }
+
+    /// Blocks shortly.
+    pub(in crate::storage) fn step(&mut self) -> Result<Search, StateError> {
+        if let Some(pointer) = self.found.next() {
+            return Ok(Search::Found(pointer));
+        }
+        if self.remaining.is_empty() {
+            return Ok(Search::Done);
+        }
+        let pass = self.pass.get_or_insert_with(|| Pass {
+            rows: Some(self.snapshot.range(..)),
+            next_event: self.events.start(),
+            lowest: LowestPointers { range: self.remaining.clone(), pointers: Vec::new() },
+        });
+        if pass.rows.is_some() {
+            pass.read_rows()?;
+        } else if pass.next_event < self.events.end() {
+            pass.read_events(&self.events)?;
+        } else if let Some(Pass { mut lowest, .. }) = self.pass.take() {
+            lowest.sort();
+            self.remaining.start = lowest.range.end;
+            self.found = lowest.pointers.into_iter();
+        }
+        Ok(Search::Continues)
+    }
+}
+
+impl Pass {
+    fn read_rows(&mut self) -> Result<(), StateError> {
+        for _ in 0..STEP_ROWS {
+            let Some(row) = self.rows.as_mut().and_then(Iterator::next) else {
+                self.rows = None;
+                break;
+            };
+            self.lowest.note(&row?.1);
+        }
+        Ok(())
+    }
+
+    fn read_events(&mut self, events: &Contents) -> Result<(), StateError> {
+        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or_else(StateError::damaged_history)?;
+        for record in records(&bytes, self.next_event) {
+            // The new row of an event is either still in the tree, or the previous row of a later event.
+            self.lowest.note(record.ok_or_else(StateError::damaged_history)?.previous);
+        }
+        self.next_event += bytes.len() as u64;
+        Ok(())
+    }
+}
+
+impl LowestPointers {
+    fn note(&mut self, stored: &[u8]) {
+        let Some(stub) = Stub::parse(stored).filter(|stub| self.range.contains(&stub.pointer.address)) else { return };
+        self.pointers.push(stub.pointer);
+        let limit = memory::fit(MAX_POINTERS);
+        if self.pointers.len() >= limit {
+            self.sort();
+            let kept = limit / 4 * 3;
+            self.range.end = self.pointers.get(kept).map_or(self.range.end, |first_dropped| first_dropped.address);
+            self.pointers.truncate(kept);
+        }
+    }
+
+    fn sort(&mut self) {
+        self.pointers.sort_unstable_by_key(|pointer| pointer.address);
+        self.pointers.dedup_by_key(|pointer| pointer.address);
+    }
+}

@@ -1,0 +1,55 @@
+//! A stub stands for a large row in the tree and in the history. The row itself is in the value log.
+//!
+//! ```text
+//!  0  8 bytes 0xff, 8 zeros    no other row of 32 bytes or more begins with them
+//! 16  u64  address in the value log
+//! 24  u32  length
+//! 28  u32  checksum (CRC-32)
+//! 32       summary: the facts that scans need, such as the revisions of a key
+//! ```
+
+use bytes::Bytes;
+
+use crate::storage::log::{u32_at, u64_at};
+
+const MARK: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
+
+/// The place of a value in the value log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::storage) struct Pointer {
+    pub(in crate::storage) address: u64,
+    pub(in crate::storage) length: u32,
+    pub(super) checksum: u32,
+}
+
+/// A parsed stub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::storage) struct Stub<'a> {
+    pub(in crate::storage) pointer: Pointer,
+    pub(in crate::storage) summary: &'a [u8],
+}
+
+impl<'a> Stub<'a> {
+    /// `None`: the row is stored whole.
+    pub(in crate::storage) fn parse(stored: &'a [u8]) -> Option<Self> {
+        let (numbers, summary) = stored.strip_prefix(MARK)?.split_first_chunk::<16>()?;
+        let pointer =
+            Pointer { address: u64_at(numbers, 0), length: u32_at(numbers, 8), checksum: u32_at(numbers, 12) };
+        Some(Self { pointer, summary })
+    }
+
+    pub(super) fn encode(self) -> Bytes {
+        let Pointer { address, length, checksum } = self.pointer;
+        [MARK, &address.to_le_bytes()[..], &length.to_le_bytes(), &checksum.to_le_bytes(), self.summary].concat().into()
+    }
+}
+
+/// The length of the whole row, however it is stored.
+pub(in crate::storage) fn whole_len(stored: &[u8]) -> usize {
+    Stub::parse(stored).map_or(stored.len(), |stub| stub.pointer.length as usize)
+}
+
+/// The bytes that a row has in the value log.
+pub(in crate::storage) fn separated_len(stored: &[u8]) -> usize {
+    Stub::parse(stored).map_or(0, |stub| stub.pointer.length as usize)
+}

@@ -1,0 +1,64 @@
+//! Distant nodes need no tuning, and their writes do not wait for each other.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
+
+use muster_sim::cluster::Cluster;
+use muster_sim::scene::{ask, put, run_for, until};
+use muster_sim_runtime::{Millis, now};
+
+fn start_apart(count: usize, round_trip: Millis) -> Cluster {
+    let mut cluster = Cluster::new(1, count);
+    cluster.replace_after = "5m";
+    for from in 0..count {
+        (0..count).for_each(|to| cluster.sim.link(from, to, |link| link.delay = round_trip / 2..=round_trip / 2));
+        cluster.start(from);
+    }
+    until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
+    cluster.set_founded();
+    run_for(&mut cluster, 3_000);
+    cluster
+}
+
+/// Checks that a node can write within 10 s, and that it then keeps its leader.
+fn recovers(cluster: &mut Cluster, node: usize, case: &str) {
+    let began = now();
+    while !ask(cluster, node, put("value")).wait(cluster).is_acked() && now() - began < 10_000 {
+        run_for(cluster, 10);
+    }
+    println!("{case}: a write after {} ms", now() - began);
+    assert!(now() - began < 10_000, "{case}");
+    let leadership = |cluster: &Cluster| cluster.look(node, |it| (it.view.leader(), it.view.raft_metrics().term));
+    let first = leadership(cluster);
+    for _ in 0..60 {
+        run_for(cluster, 100);
+        assert_eq!(leadership(cluster), first, "{case}");
+    }
+}
+
+#[test]
+fn nodes_300_ms_apart_elect_a_leader_and_keep_it() {
+    for (count, power_fails) in [(3, false), (3, true), (5, true)] {
+        let mut cluster = start_apart(count, 300);
+        let leader = cluster.leader().unwrap();
+        let follower = (leader + 1) % count;
+        cluster.stop(leader, power_fails);
+        recovers(&mut cluster, follower, &format!("{count} nodes, power fails: {power_fails}"));
+        (0..count).filter(|node| *node != leader).for_each(|node| cluster.stop(node, power_fails));
+        (0..count).for_each(|node| cluster.start(node));
+        recovers(&mut cluster, follower, &format!("{count} nodes restart"));
+    }
+}
+
+#[test]
+fn a_write_does_not_wait_for_earlier_batches() {
+    let mut cluster = start_apart(3, 100);
+    let leader = cluster.leader().unwrap();
+    for (node, limit) in [(leader, 120), ((leader + 1) % 3, 220)] {
+        for _ in 0..60 {
+            ask(&cluster, node, put("earlier"));
+            run_for(&mut cluster, 2);
+        }
+        let began = now();
+        assert!(ask(&cluster, node, put("value")).wait(&mut cluster).is_acked());
+        assert!(now() - began <= limit, "{} ms", now() - began);
+    }
+}
