@@ -88,15 +88,20 @@ impl Operation {
     }
 
     /// Whether applying it may take much longer than its size suggests.
-    pub fn touches_many(&self) -> bool {
+    pub fn may_take_long(&self) -> bool {
         let many = |keys: &Keys| !matches!(keys, Keys::One(_));
+        let is_long = |step: &Step| match step {
+            Step::Txn(_) => true,
+            Step::Delete(keys) => many(keys),
+            Step::Put(put) => put.value.is_none(),
+            Step::Read(_) => false,
+        };
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) => true,
-            Self::Txn(txn) => {
-                txn.compares.iter().any(|compare| many(&compare.keys))
-                    || txn.any(&|step| matches!(step, Step::Txn(_)) || matches!(step, Step::Delete(keys) if many(keys)))
-            }
-            Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
+            Self::Txn(txn) => txn.compares.iter().any(|compare| many(&compare.keys)) || txn.any(&is_long),
+            // The old value may be large, and is written again.
+            Self::Put(put, _) => put.value.is_none(),
+            Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
         }
     }
 }

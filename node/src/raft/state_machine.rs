@@ -234,11 +234,11 @@ fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
 
 /// Whether a change may take much longer than its size suggests.
 fn is_long(change: &StateChange) -> bool {
-    let touches_many = |write: &Write| match &write.command {
-        Command::Kv(operation) => operation.touches_many(),
+    let may_take_long = |write: &Write| match &write.command {
+        Command::Kv(operation) => operation.may_take_long(),
         Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
     };
-    matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(touches_many))
+    matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(may_take_long))
 }
 
 /// Runs a call that waits for the disk on a blocking thread.
