@@ -222,6 +222,39 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
+async fn large_values_are_converted_despite_kills() {
+    const KEYS: u64 = 600;
+    const SIZE: u64 = 80_000;
+    let value = |number: u64| format!("{number:08}").repeat(SIZE as usize / 8);
+    let paths = || (0..KEYS).flat_map(|number| ["kv", "d"].map(|space| (format!("/{space}/{number}"), number)));
+    let mut cluster = Plan::new(1).lay();
+    cluster.run_as(old);
+    cluster.registry.start().await;
+    cluster.start_all().await;
+    for (path, number) in paths() {
+        cluster.http.put(cluster.nodes[0].url(&path), value(number)).ok().await;
+    }
+    assert!(cluster.nodes[0].stop().await.success());
+    cluster.nodes[0].process.run_as(binaries::program("muster-node"));
+    let folders = ["state", "ring/state"].map(|state| cluster.nodes[0].dir().join(state).join("1/values"));
+    let converted = || -> u64 {
+        let files = folders.iter().flat_map(std::fs::read_dir).flatten();
+        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+    };
+    for quarters in 1..=4 {
+        cluster.nodes[0].start().await;
+        let wanted = 2 * KEYS * SIZE * quarters / 4;
+        eventually("the conversion goes on", SOON, async || (converted() >= wanted).then_some(())).await;
+        cluster.nodes[0].kill();
+    }
+    cluster.start_all().await;
+    for (path, number) in paths() {
+        assert!(cluster.http.get(cluster.nodes[0].url(&path)).ok().await.text() == value(number), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
     let mut cluster = Plan::new(2).args(&PATIENT).start().await;
     has_new_version(&cluster).await;
