@@ -19,6 +19,8 @@ use crate::storage::state::{Reader, ScanBudget, State};
 const THREADS: usize = 8;
 /// A short scan reads at most 64 KiB before its last value.
 const SHORT_SCAN: i64 = 64 << 10;
+/// A thread reads about 1 MiB of values for single keys. Its place stays taken until a request has received the last one.
+const BATCH_BYTES: usize = 1 << 20;
 /// A read may take one second, even if its request has less time left.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -29,6 +31,11 @@ pub(crate) trait OnDisk: Send + Sync + 'static {
 
     /// Reads a key. Blocks.
     fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError>;
+
+    /// The bytes that a result keeps in memory.
+    fn size_of(_: &Self::Found) -> usize {
+        0
+    }
 }
 
 impl OnDisk for State {
@@ -37,10 +44,14 @@ impl OnDisk for State {
     fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError> {
         self.get(key)
     }
+
+    fn size_of((found, _): &Self::Found) -> usize {
+        found.as_ref().map_or(0, |found| found.value.len())
+    }
 }
 
 /// A key, and the channel for its result.
-type Wanted<T> = (Vec<u8>, oneshot::Sender<Result<T, ReadError>>);
+type Wanted<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<OwnedSemaphorePermit>)>);
 
 /// The reads of one keyspace.
 #[derive(Debug)]
@@ -90,24 +101,37 @@ impl<S: OnDisk> DiskReads<S> {
             // The runtime starts this task after the requests that are ready now.
             tokio::spawn(self.clone().read_batch());
         }
-        in_time(deadline, async { answered.await.map_err(|_| panicked())? }).await
+        in_time(deadline, async { answered.await.map_err(|_| panicked())?.0 }).await
     }
 
     async fn read_batch(self: Arc<Self>) {
         let mut keys = std::mem::take(&mut *self.keys.lock());
-        let permit = tokio::select! {
-            biased;
-            permit = self.batches.clone().acquire_owned() => permit,
-            // While the disk hangs, batches must not pile up.
-            _ = join_all(keys.iter_mut().map(|(_, answer)| answer.closed())) => return,
-        };
-        world::spawn_blocking(move || {
-            let wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
-            for (key, answer) in wanted {
-                let _: Result<_, _> = answer.send(self.state.read_key(&key));
+        while !keys.is_empty() {
+            let permit = tokio::select! {
+                biased;
+                Ok(permit) = self.batches.clone().acquire_owned() => permit,
+                // While the disk hangs, batches must not pile up.
+                _ = join_all(keys.iter_mut().map(|(_, answer)| answer.closed())) => return,
+            };
+            let reads = self.clone();
+            keys = world::spawn_blocking(move || reads.read_some(keys, permit)).await.unwrap_or_default();
+        }
+    }
+
+    /// Answers the first keys, and returns the others. Blocks.
+    fn read_some(&self, keys: Vec<Wanted<S::Found>>, permit: OwnedSemaphorePermit) -> Vec<Wanted<S::Found>> {
+        let mut wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
+        let mut bytes = 0;
+        for (key, answer) in &mut wanted {
+            let result = self.state.read_key(&key);
+            bytes += result.as_ref().map_or(0, S::size_of);
+            if bytes >= BATCH_BYTES {
+                let _: Result<_, _> = answer.send((result, Some(permit)));
+                break;
             }
-            drop(permit);
-        });
+            let _: Result<_, _> = answer.send((result, None));
+        }
+        wanted.collect()
     }
 }
 
