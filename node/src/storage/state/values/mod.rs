@@ -221,9 +221,10 @@ impl ValueLog {
         Ok(tail.open.insert((file, Arc::new(handle))).clone())
     }
 
-    /// Whether a thread should call [`Self::sync`].
+    /// Whether a thread should call [`Self::sync`]. After a failure on any thread, that call stops the engine.
     pub(super) fn is_worth_a_sync(&self) -> bool {
-        self.unsynced_bytes.load(SeqCst) >= WORTH_A_SYNC
+        let has_failed = self.syncing.try_lock().is_some_and(|failed| failed.is_some());
+        has_failed || self.unsynced_bytes.load(SeqCst) >= WORTH_A_SYNC
     }
 
     /// Brings all values to the disk. Blocks.
