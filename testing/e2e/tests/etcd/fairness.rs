@@ -99,7 +99,8 @@ async fn each_event_of_a_watch_is_a_chunk() {
 async fn a_compaction_cuts_off_no_read_that_has_begun() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
-    for key in 10..22 {
+    // Only replaced values fill the history.
+    for key in (10..22).chain(10..22) {
         put(&client, format!("k/{key}"), vec![7; LARGE], 0).await;
     }
     let reader = connect(cluster.endpoint(0)).await.unwrap();
