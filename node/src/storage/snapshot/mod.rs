@@ -132,8 +132,9 @@ impl SnapshotView {
         let history =
             self.history.as_ref().map(|history| start(history).ok_or_else(StateError::damaged_history)).transpose()?;
         let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
-        let events = history.as_ref().map(|(events, _)| events.clone()).unwrap_or_default();
-        let values = (LiveValues::new(self.snapshot.clone(), events)?, self.snapshot.values.clone().in_order());
+        let (events, first) = history.clone().unwrap_or_default();
+        let values =
+            (LiveValues::new(self.snapshot.clone(), events, first.address)?, self.snapshot.values.clone().in_order());
         Ok(SnapshotReader {
             values: (self.snapshot.values_end()? > 0).then_some(values),
             history,

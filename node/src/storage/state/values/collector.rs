@@ -139,7 +139,9 @@ impl Engine {
         let log = self.values();
         let flushed = self.flushed_snapshot();
         let files = log.closed_files_before(flushed.values_end()?);
-        let search = LiveValues::new(flushed, self.events().contents())?;
+        let events = self.events().contents();
+        let first_event = events.start();
+        let search = LiveValues::new(flushed, events, first_event)?;
         let mut marks = Marks { engine: self, search, next: Search::Continues, took: Duration::ZERO };
         let pack = |group: Group| {
             let live_bytes = bytes_of(&group.live);

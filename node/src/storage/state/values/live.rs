@@ -26,6 +26,7 @@ pub(in crate::storage) enum Search {
 pub(in crate::storage) struct LiveValues {
     snapshot: Snapshot,
     events: Contents,
+    first_event: u64,
     /// The addresses that no pass has covered.
     remaining: std::ops::Range<u64>,
     pass: Option<Pass>,
@@ -45,11 +46,22 @@ struct LowestPointers {
 }
 
 impl LiveValues {
-    /// `events` must be at least as new as the snapshot.
-    pub(in crate::storage) fn new(mut snapshot: Snapshot, events: Contents) -> Result<Self, StateError> {
+    /// `events` must be at least as new as the snapshot. Only the events from the address `first_event` on count.
+    pub(in crate::storage) fn new(
+        mut snapshot: Snapshot,
+        events: Contents,
+        first_event: u64,
+    ) -> Result<Self, StateError> {
         // Otherwise, the files that the collector replaces would stay until the search ends.
         snapshot.values.files.clear();
-        Ok(Self { remaining: 0..snapshot.values_end()?, snapshot, events, pass: None, found: Vec::new().into_iter() })
+        Ok(Self {
+            remaining: 0..snapshot.values_end()?,
+            snapshot,
+            events,
+            first_event,
+            pass: None,
+            found: Vec::new().into_iter(),
+        })
     }
 
     /// Blocks shortly.
@@ -62,7 +74,7 @@ impl LiveValues {
         }
         let pass = self.pass.get_or_insert_with(|| Pass {
             rows: Some(self.snapshot.range(..)),
-            next_event: self.events.start(),
+            next_event: self.first_event,
             lowest: LowestPointers { range: self.remaining.clone(), pointers: Vec::new() },
         });
         if pass.rows.is_some() {
