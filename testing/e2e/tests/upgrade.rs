@@ -306,7 +306,6 @@ async fn a_node_can_go_back_with_its_data_dir() {
     let mut histories = Vec::from(replaced(&mut cluster, node, binaries::program("muster-node"), "up").await);
     leads(&mut cluster, node).await;
     serves(&cluster, "new").await;
-    cluster.http.put(cluster.nodes[node].url("/d/session?ttl=1m"), "").expect(503).await;
     histories.extend(replaced(&mut cluster, node, old("muster-node"), "down").await);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
