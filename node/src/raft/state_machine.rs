@@ -35,7 +35,7 @@ const AT_ONCE_BYTES: usize = 128 << 10;
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
     /// A consistent view of the state, to be sent. Data is copied only when it is read.
-    View(SnapshotView),
+    View(Box<SnapshotView>),
     /// A received snapshot: complete, checked, and on the disk beside the state that it will replace.
     Staged(StagedSnapshot),
 }
@@ -110,7 +110,7 @@ impl StateMachine {
             last_log_id: view.applied().map(log_id),
             last_membership: decode_membership(view.membership().map(|bytes| &bytes[..]))?,
         };
-        Ok(Snapshot { meta, snapshot: SnapshotData::View(view) })
+        Ok(Snapshot { meta, snapshot: SnapshotData::View(Box::new(view)) })
     }
 
     /// Small batches are applied on this thread, unless the state's engine may delay them. Changing the thread would

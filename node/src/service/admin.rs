@@ -453,6 +453,9 @@ impl Admin {
     }
 
     fn check_disk(&self) -> Check {
+        if let Some(damage) = self.storage.damaged_value() {
+            return Check::failed(damage.0);
+        }
         let StorageStatus { failed, disk, .. } = self.storage.status();
         let free = disk.free_bytes >> 20;
         let needed = disk.needed_bytes >> 20;

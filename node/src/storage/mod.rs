@@ -293,6 +293,11 @@ impl Storage {
         Ok(store)
     }
 
+    /// The first damaged value that a reader of either keyspace has met.
+    pub(crate) fn damaged_value(&self) -> Option<StateError> {
+        self.state.damaged_value().or_else(|| self.ring_space.damaged_value())
+    }
+
     /// Renames the folder with the records, and returns its new path. It must be closed.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! A node that has lost a part of its data dir has all its data or fails. It never answers as if it were empty.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use muster_e2e::cluster::SOON;
@@ -44,5 +45,23 @@ async fn no_lost_file_makes_a_key_absent() {
         }
         node.wipe();
         folder::copy(&whole, node.dir()).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_node_with_a_damaged_value_is_not_ready() {
+    for (key, folder) in [("/kv/large", "state"), ("/d/large", "ring/state")] {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.nodes[0];
+        let file = node.dir().join(folder).join(format!("1/values/{:020}", 0));
+        // The cache does not keep a value of this size.
+        cluster.http.put(node.url(key), vec![7; 1 << 20]).ok().await;
+        eventually("a read meets the damage", SOON, async || {
+            std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
+            cluster.http.get(node.url(key)).send().await.ok().filter(|answer| !answer.is_ok())
+        })
+        .await;
+        assert!(cluster.http.get(node.url("/readyz")).expect(503).await.text().contains("does not fit its checksum"));
     }
 }

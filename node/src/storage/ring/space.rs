@@ -77,6 +77,10 @@ impl RingSpace {
         )
     }
 
+    pub(in crate::storage) fn damaged_value(&self) -> Option<StateError> {
+        self.store()?.generation.engine().ok()?.values().damage()
+    }
+
     /// Ends merges, so that the store can soon be closed.
     pub(in crate::storage) fn end_merges(&self) {
         if let Some(store) = self.store()

@@ -508,6 +508,10 @@ impl State {
         self.generation().engine().is_ok_and(Engine::ran_out)
     }
 
+    pub(super) fn damaged_value(&self) -> Option<StateError> {
+        self.generation().engine().ok()?.values().damage()
+    }
+
     /// Bytes of the tables and the value log, without the values that count for the history.
     pub fn bytes(&self) -> u64 {
         self.generation().engine().map_or(0, |engine| engine.bytes().saturating_sub(engine.events().pinned_bytes()))

@@ -93,7 +93,8 @@ impl KeyRow<'_> {
     /// Its numbers and its value. Blocks.
     pub fn read(&self) -> Result<Versioned, ReadError> {
         self.reader.budget.spend(separated_len(self.stored))?;
-        let row = self.reader.snapshot.values.resolve(Bytes::copy_from_slice(self.stored))?;
+        let row = self.reader.snapshot.values.resolve(Bytes::copy_from_slice(self.stored));
+        let row = row.map_err(|error| StateError(format!("the key {}: {error}", self.key.escape_ascii())))?;
         Ok(rows::parse_row(&row).ok_or_else(|| self.reader.generation.unreadable(self.key))?)
     }
 }

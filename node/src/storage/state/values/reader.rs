@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -20,6 +20,8 @@ pub(in crate::storage) struct Values {
     pub(super) dir: Arc<Path>,
     /// By their first addresses.
     pub(super) files: OrdMap<u64, Arc<ValueFile>>,
+    /// The first damage that any reader has met. No merge reads the values, so the engine would not notice it.
+    pub(super) damage: Arc<OnceLock<StateError>>,
 }
 
 impl Values {
@@ -50,7 +52,11 @@ impl Values {
             return Ok(());
         }
         let (file, offset) = self.locate(pointer)?;
-        Err(OpenError::damaged(&file.path, offset, "a value does not fit its checksum").into())
+        let error = StateError::from(OpenError::damaged(&file.path, offset, "a value does not fit its checksum"));
+        if self.damage.set(error.clone()).is_ok() {
+            log::error!("{error}");
+        }
+        Err(error)
     }
 }
 
