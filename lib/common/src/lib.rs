@@ -9,4 +9,6 @@ pub mod logging;
 pub mod manual;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+#[cfg(feature = "program")]
+pub mod progress;
 pub mod tls;
