@@ -3,6 +3,7 @@
 //! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
 
 mod backup;
+mod batch;
 mod bench;
 mod child;
 mod compact;
@@ -11,6 +12,7 @@ mod config;
 mod connect;
 mod del;
 mod doctor;
+mod export;
 mod failure;
 mod get;
 mod history;
@@ -27,6 +29,7 @@ mod output;
 mod put;
 mod ready;
 mod registry;
+mod revert;
 mod ring;
 mod role;
 mod socket;
@@ -96,11 +99,12 @@ struct Cli {
 enum Command {
     Put(put::Put),
     Get(get::Get),
-    #[command(visible_alias = "delete")]
+    #[command(visible_aliases = ["delete", "rm"])]
     Del(del::Del),
     List(list::List),
     Watch(watch::Watch),
     History(history::History),
+    Revert(revert::Revert),
     Txn(txn::Txn),
     Lease(lease::Lease),
     Lock(lock::Lock),
@@ -116,6 +120,7 @@ enum Command {
     Backup(backup::Backup),
     Verify(backup::Verify),
     Restore(backup::Restore),
+    Export(export::Export),
     Import(import::Import),
     User(user::User),
     Role(role::Role),
@@ -163,6 +168,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::List(list) => list.run(&client()?, output).await,
         Command::Watch(watch) => watch.run(&client()?, output).await,
         Command::History(history) => history.run(&client()?, output).await,
+        Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,
@@ -180,6 +186,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(output),
         Command::Restore(restore) => restore.run(),
+        Command::Export(export) => export.run(&client()?).await,
         Command::Import(import) => import.run(&connect).await,
         Command::User(user) => user.run(&client()?, output).await,
         Command::Role(role) => role.run(&client()?, output).await,

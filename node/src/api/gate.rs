@@ -73,6 +73,11 @@ pub(super) struct Gate {
 }
 
 impl Caller {
+    /// A client without credentials.
+    pub(super) fn anonymous(address: Remote) -> Self {
+        Self { address, ..Self::default() }
+    }
+
     /// The name of the user.
     pub(super) fn name(&self) -> Option<&str> {
         self.author.name()

@@ -25,6 +25,7 @@ mod hostile;
 mod keys;
 mod limits;
 mod lost_files;
+mod manual;
 mod membership;
 mod memory;
 mod old_disks;
@@ -46,6 +47,7 @@ mod snapshot;
 mod stalled_leader;
 mod tls;
 mod torture;
+mod undo;
 mod upgrade;
 #[cfg(target_os = "linux")]
 mod wire;

@@ -97,6 +97,7 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::Time(why) => Self::new(Code::OutOfRange, why.to_string()),
             ReadError::TooLarge(why) => Self::new(Code::ResourceExhausted, why),
             ReadError::Overloaded | ReadError::Interrupted => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,

@@ -296,6 +296,7 @@ impl From<ReadError> for ApiError {
         let message = error.to_string();
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::Time(_) => Self::bad_request(message),
             ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
             ReadError::Overloaded | ReadError::Interrupted => Self::new(ErrorCode::Overloaded, message),
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),

@@ -17,6 +17,7 @@ mod error;
 pub(crate) mod fuzz;
 mod gateway;
 mod health;
+mod history;
 mod idempotency;
 mod kv;
 mod layout;
@@ -119,7 +120,7 @@ async fn guarded(
 
 /// The client of a request.
 fn caller(request: &HttpRequest) -> Caller {
-    request.extensions().get().cloned().unwrap_or_default()
+    request.extensions().get().cloned().unwrap_or_else(|| Caller::anonymous(request.head().peer_addr))
 }
 
 /// Drops a wait when its client closes the connection, so that the request gives up its place.
