@@ -32,6 +32,7 @@ mod registry;
 mod revert;
 mod ring;
 mod role;
+mod secret;
 mod socket;
 mod status;
 mod survey;
@@ -122,6 +123,7 @@ enum Command {
     Restore(backup::Restore),
     Export(export::Export),
     Import(import::Import),
+    Secret(secret::Secret),
     User(user::User),
     Role(role::Role),
     Login(user::Login),
@@ -176,9 +178,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Members(members) => members.run(&client()?, output).await,
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,
-        Command::Doctor(doctor) => {
-            doctor.run(&client()?, &connect.given_registries()?, connect.cluster(), output).await
-        }
+        Command::Doctor(doctor) => doctor.run(&connect, output).await,
         Command::Leave(leave) => leave.run(&client()?, output).await,
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
@@ -188,7 +188,8 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Restore(restore) => restore.run(),
         Command::Export(export) => export.run(&client()?).await,
         Command::Import(import) => import.run(&connect).await,
-        Command::User(user) => user.run(&client()?, output).await,
+        Command::Secret(secret) => secret.run(connect).await,
+        Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
         Command::Login(login) => login.run(&client()?, output).await,
         Command::Keys(keys) => keys.run(&connect, output).await,

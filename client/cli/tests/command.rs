@@ -55,6 +55,7 @@ async fn help_is_as_reviewed() {
         "revert",
         "export",
         "import",
+        "secret",
         "user",
         "role",
         "role allow",

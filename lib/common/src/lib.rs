@@ -11,4 +11,5 @@ pub mod manual;
 pub mod metrics;
 #[cfg(feature = "program")]
 pub mod progress;
+pub mod rare;
 pub mod tls;

@@ -279,6 +279,9 @@ impl Flags {
             peer,
             ..
         } = self;
+        if self.keys_file.is_some() && self.tls.secret.is_some() {
+            return Some("--secret includes the keys between the nodes; leave out --keys-file".to_owned());
+        }
         if heartbeat.0.is_zero() {
             return Some("--heartbeat 0s would send heartbeats without a pause; the default is 50ms".to_owned());
         }

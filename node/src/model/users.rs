@@ -122,6 +122,8 @@ pub enum UserError {
     RootMustStay,
     #[error("users and roles may take 1 MiB together")]
     TooMany,
+    #[error("a cluster with --secret always needs a user")]
+    RequiredBySecret,
 }
 
 impl Users {

@@ -180,7 +180,7 @@ impl Admin {
         }
     }
 
-    /// The state of this node.
+    /// The state of this node, without the part about its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
         let roster = self.roster.borrow().clone();
@@ -231,6 +231,7 @@ impl Admin {
             voter_failures_tolerated: self.view.failures_tolerated().try_into().ok(),
             disk: self.disk(),
             network: self.links(&roster),
+            security: None,
         }
     }
 

@@ -41,6 +41,7 @@ mod revocation;
 mod ring;
 mod ring_growth;
 mod roles;
+mod secret;
 mod slow_link;
 mod small_disks;
 mod snapshot;

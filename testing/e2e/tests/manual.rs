@@ -5,13 +5,13 @@ use muster_e2e::{Cluster, binaries};
 use tokio::process::Command;
 
 /// Runs a page of `docs/operations` in an empty folder, against a cluster.
-async fn run(page: &str, cluster: &Cluster) {
+async fn run(page: &str, endpoint: &str) {
     let folder = tempfile::tempdir().unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
         .arg(format!("{}/../../docs/operations/{page}.md", env!("CARGO_MANIFEST_DIR")))
         .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
-        .env("MUSTER_ENDPOINT", cluster.endpoint(0))
+        .env("MUSTER_ENDPOINT", endpoint)
         .env("MUSTER_NO_DISCOVERY", "true")
         .current_dir(&folder)
         .output()
@@ -23,11 +23,17 @@ async fn run(page: &str, cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux"]
 async fn undo() {
-    run("undo", &Cluster::start(1).await).await;
+    run("undo", &Cluster::start(1).await.endpoint(0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux"]
 async fn backup() {
-    run("backup", &Cluster::start(1).await).await;
+    run("backup", &Cluster::start(1).await.endpoint(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and the ports 8150 and 8151"]
+async fn secret() {
+    run("secret", "").await;
 }

@@ -119,7 +119,7 @@ impl Import {
         let login = self.etcd_user.as_deref().map(|user| connect::login(user, "ETCDCTL_PASSWORD")).transpose()?;
         let identity = connect::identity(&self.etcd_cert, &self.etcd_key)?;
         let mut etcd =
-            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, registry_token: None });
+            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, ..Credentials::default() });
         let client = connect.client()?;
         client.members().await?;
         let mut muster = Store::muster(client.endpoints(), connect.credentials()?);

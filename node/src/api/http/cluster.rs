@@ -7,8 +7,8 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::StreamExt;
 #[cfg(test)]
-use muster_api::cluster::{Activity, Config, Leader, Members, State, Status};
-use muster_api::cluster::{ConfigValue, Revision, Transfer};
+use muster_api::cluster::{Activity, Config, Leader, Members, State};
+use muster_api::cluster::{ConfigValue, Revision, Status, Transfer};
 #[cfg(test)]
 use muster_api::health::Check;
 use serde::de::DeserializeOwned;
@@ -19,8 +19,8 @@ use super::error::ApiError;
 use super::openapi::{params, responses::*};
 use super::query::Query;
 use super::{answer, body, caller};
-use crate::api::AppState;
 use crate::api::gate::{Denial, Level};
+use crate::api::{AppState, security};
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const MAX_REVISION: u64 = 1 << 52;
@@ -79,7 +79,7 @@ pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<Http
 ))]
 pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
-    Ok(answer::ok(&app.admin.status()))
+    Ok(answer::ok(&Status { security: Some(security::status(app)), ..app.admin.status() }))
 }
 
 /// Say whether another node may stop.

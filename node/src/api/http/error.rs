@@ -218,7 +218,7 @@ impl From<Denial> for ApiError {
             Denial::Access(error) => return Rejection::Denied(error).into(),
             Denial::Forbidden(_) => ErrorCode::Forbidden,
             Denial::Invalid(_) => ErrorCode::BadRequest,
-            Denial::Overloaded => ErrorCode::Overloaded,
+            Denial::Overloaded | Denial::TooManyGuesses => ErrorCode::Overloaded,
             Denial::Read(error) => return error.into(),
         };
         Self::new(code, denial.to_string())
