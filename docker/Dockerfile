@@ -37,8 +37,7 @@ FROM scratch AS node
 COPY --from=builder /out/etc /etc
 COPY --from=builder --chown=65532:65532 /out/data /data
 COPY --from=builder /out/bin/muster /out/bin/muster-node /
-# `muster import -` needs a temporary file.
-ENV PATH=/ MUSTER_DATA_DIR=/data/node TMPDIR=/data
+ENV PATH=/ MUSTER_DATA_DIR=/data/node
 USER 65532:65532
 VOLUME /data
 # 8050 for clients, 8051 for other nodes: gossip on UDP, streams on TCP.

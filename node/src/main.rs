@@ -35,9 +35,7 @@ fn main() -> ExitCode {
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
-        Some(NodeCommand::Restore { file, without_ring }) => {
-            exit(muster_node::startup::restore::run(file, !without_ring, &flags).map(print))
-        }
+        Some(NodeCommand::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
         None => exit(muster_node::startup::run(flags)),
     }
 }

@@ -9,7 +9,4 @@ pub mod logging;
 pub mod manual;
 #[cfg(feature = "metrics")]
 pub mod metrics;
-#[cfg(feature = "program")]
-pub mod progress;
-pub mod rare;
 pub mod tls;

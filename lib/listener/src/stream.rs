@@ -7,10 +7,9 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use crate::Peer;
 use crate::authority::Renamer;
 use crate::idle::Progress;
-use crate::tls::Socket;
+use crate::tls::{Peer, Socket};
 
 /// The stream that actix or h2 reads and writes.
 #[derive(Debug)]

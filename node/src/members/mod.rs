@@ -7,5 +7,4 @@ pub mod gossip;
 pub mod identity;
 pub mod roster;
 pub(crate) mod route;
-mod secret;
 pub mod set_aside;

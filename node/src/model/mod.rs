@@ -14,7 +14,6 @@ pub mod operation;
 pub mod reading;
 pub mod session;
 pub mod settings;
-pub mod times;
 pub mod transaction;
 pub mod users;
 mod version;

@@ -41,7 +41,6 @@ mod reader;
 mod record;
 mod rows;
 mod sessions;
-mod times;
 mod values;
 mod view;
 
