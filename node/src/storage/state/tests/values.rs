@@ -1,4 +1,4 @@
-//! Large values: who reads them, when their space returns, and what a crash leaves of them.
+//! Tests of large values: reads, garbage collection and crashes.
 
 use std::ops::ControlFlow::Continue;
 use std::sync::mpsc;
