@@ -235,19 +235,23 @@ impl Query {
         counts: Option<&Counts>,
         piece: usize,
     ) -> Result<(RangeResponse, Rest), ReadError> {
+        if self.request.count_only {
+            let count = moment.count(&self.keys, None)? as i64;
+            return Ok((RangeResponse { count, ..Default::default() }, Rest::default()));
+        }
         if self.request.sort_target != SortTarget::KEY || self.request.sort_order == SortOrder::DESCEND {
             return Ok((self.sorted(moment)?, Rest::default()));
         }
-        let counts = counts.filter(|_| self.request.limit > 0);
-        let known = counts.map(|counts| counts.recall(moment, &self.keys)).transpose()?.flatten();
         let mut response = RangeResponse::default();
         let mut rest = Rest::default();
+        let mut first_omitted = None;
         let mut bytes = 0;
         moment.scan(&self.keys, None, |row| {
             response.count += 1;
-            if !response.more && self.selects(&row.without_value()) {
+            if self.selects(&row.without_value()) {
                 if response.kvs.len() + rest.keys == self.limit() {
-                    response.more = true;
+                    first_omitted = Some(row.key.to_vec());
+                    return Ok(Break(()));
                 } else if bytes < piece {
                     let kv = load(row, !self.request.keys_only)?;
                     bytes += size(&kv);
@@ -258,11 +262,15 @@ impl Query {
                     rest.bytes += field_size(load(row, false)?.encoded_len() + field_size(value_len));
                 }
             }
-            Ok(if response.more && known.is_some() { Break(()) } else { Continue(()) })
+            Ok(Continue(()))
         })?;
-        response.count = known.unwrap_or(response.count);
-        if response.more
-            && let Some(counts) = counts
+        let Some(first_omitted) = first_omitted else { return Ok((response, rest)) };
+        response.more = true;
+        response.count = match counts.map(|counts| counts.recall(moment, &self.keys)).transpose()?.flatten() {
+            Some(known) => known,
+            None => response.count + moment.count(&self.keys, Some(&first_omitted))? as i64,
+        };
+        if let Some(counts) = counts
             && let Some(revision) = moment.revision()
         {
             counts.remember(Counted { revision, span: Span::of(&self.keys), count: response.count });
@@ -308,10 +316,7 @@ impl Counts {
         let nearest = self.0.lock().iter().filter(fits).map(|old| (old.span.start.clone(), old.count)).max();
         let Some((earlier, mut count)) = nearest.filter(|_| !Span::of(keys).is_empty()) else { return Ok(None) };
         if earlier < start {
-            moment.scan(&Keys::Range { start: earlier, end: Some(start) }, None, |_| {
-                count -= 1;
-                Ok(Continue(()))
-            })?;
+            count -= moment.count(&Keys::Range { start: earlier, end: Some(start) }, None)? as i64;
         }
         Ok(Some(count))
     }

@@ -378,6 +378,25 @@ impl Moment<'_> {
         Ok(page)
     }
 
+    /// The number of keys after `after`.
+    pub fn count(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
+        let reader = self.reader;
+        let mut count = 0;
+        if self.oldest == reader.revision() && !reader.applied.is_amid_a_write() {
+            for row in reader.snapshot.within(&rows::range(&[KEY], keys, after)) {
+                let (name, row) = row?;
+                reader.budget.spend(name.len() + row.len())?;
+                count += 1;
+            }
+        } else {
+            self.scan(keys, after, |_| {
+                count += 1;
+                Ok(Continue(()))
+            })?;
+        }
+        Ok(count)
+    }
+
     /// Visits the keys after `after` in order.
     pub fn scan(
         &self,

@@ -34,6 +34,11 @@ const MAX_MEMTABLE: u64 = TABLE / 2;
 /// byte of a client; with 16, 4.6. More would slow reads down.
 const TOGETHER: u8 = 16;
 
+/// If the value log is 32 times as large as the tables, merges are a small part of all writes. Then only four memtables
+/// are merged together, because each run slows a scan down.
+const VALUES_FACTOR: u64 = 32;
+const TOGETHER_IF_CHEAP: u8 = 4;
+
 /// No memtable is flushed while there are more runs in the first level: reads would have to look into each.
 const RUNS: usize = 2 * TOGETHER as usize;
 
@@ -190,7 +195,9 @@ impl EngineShared {
     }
 
     pub(super) fn merge_some(&self) -> lsm_tree::Result<bool> {
-        self.merge(Arc::new(Leveled::default().with_l0_threshold(TOGETHER).with_table_target_size(TABLE)))
+        let table_bytes = self.status.lock().view.tables.bytes;
+        let together = if self.values.bytes() > table_bytes * VALUES_FACTOR { TOGETHER_IF_CHEAP } else { TOGETHER };
+        self.merge(Arc::new(Leveled::default().with_l0_threshold(together).with_table_target_size(TABLE)))
     }
 
     /// Shows the latest tables to new readers, and deletes those that no reader needs.
