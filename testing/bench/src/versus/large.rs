@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use muster_e2e::etcd::{prefix, put, range, revision};
-use muster_etcd_wire::messages::{RangeRequest, RangeResponse};
+use muster_etcd_wire::messages::{CompactionRequest, Done, RangeRequest, RangeResponse};
 use muster_etcd_wire::{Client, Method, Status};
 use muster_load::{Load, Outcome, Tally, Worker};
 use tokio::task::JoinSet;
@@ -19,6 +19,10 @@ use crate::requests::{CLIENTS, KeyWorker, Operation, PREFIX, measure_load, rando
 
 /// The page size of Kubernetes' clients.
 const PAGE: i64 = 500;
+/// Overwrites for each key. With fewer, a store would hardly need to collect its garbage.
+const OVERWRITES: u64 = 3;
+/// Kubernetes compacts every five minutes, but writes far less meanwhile.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pages {
@@ -32,7 +36,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let rounds = options.rounds(3);
     let duration = options.duration(3);
     let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 1).await;
-    fill(&mut comparison, "new keys", keys, value_size, std::convert::identity).await;
+    fill(&mut comparison, "new keys", keys, 1, value_size, std::convert::identity).await;
 
     let listings = [
         ("count of all keys", RangeRequest { count_only: true, ..prefix(PREFIX) }, Pages::First),
@@ -60,13 +64,14 @@ pub(crate) async fn measure(options: &Options) -> Section {
     comparison.measure("linearizable reads", Unit::PerSecond, rounds, rate).await;
     let tail = async |store: &Store| Sample::latency(&beside_listings(store, keys, 2 * duration).await, 0.99);
     comparison.measure("p99 of small requests beside 16 listings", Unit::Milliseconds, rounds, tail).await;
-    fill(&mut comparison, "overwrites", keys, value_size, AtRandom).await;
+    fill(&mut comparison, "overwrites", keys, OVERWRITES, value_size, AtRandom).await;
     comparison.add_memory();
 
     let mut section = Section::new("Large values and listings");
     section.note(format!(
         "{CLIENTS} clients load {} keys of {} bytes into one node, once and in shuffled order. Then one client lists \
-         them, and {CLIENTS} clients read them. At last, they overwrite as many random keys. Rounds: \
+         them, and {CLIENTS} clients read them. At last, they overwrite random keys, each {OVERWRITES} times on \
+         average. During the writes, the history is compacted every {COMPACTION_INTERVAL:?}. Rounds: \
          {rounds} of one listing, or of {duration:?}.",
         count(keys),
         count(value_size as u64)
@@ -115,11 +120,22 @@ impl Worker for AtRandom {
     }
 }
 
-/// Sends one write for each key to each store, and adds the rows about that.
+/// Compacts the history again and again, so that overwritten values become garbage.
+async fn keep_compacting(client: Client) {
+    loop {
+        sleep(COMPACTION_INTERVAL).await;
+        let latest = range(&client, RangeRequest { key: "other".into(), ..Default::default() }).await;
+        let request = CompactionRequest { revision: revision(&latest.header), physical: false };
+        let _: Done = client.call(Method::Compact, &request).await.expect("the compaction succeeds");
+    }
+}
+
+/// Sends `passes` writes for each key to each store, and adds the rows about that.
 async fn fill<W: Worker>(
     comparison: &mut Comparison<'_>,
     title: &str,
     keys: u64,
+    passes: u64,
     value_size: usize,
     order: fn(KeyWorker) -> W,
 ) {
@@ -129,12 +145,16 @@ async fn fill<W: Worker>(
         eprintln!("{title}: {}", store.name);
         let before = machine::disk_bytes();
         let workers = store.target(keys, value_size).await.workers(Operation::Write, CLIENTS);
-        let writes = muster_load::each_once(workers.into_iter().map(order).collect(), keys, drop);
-        tallies.push(writes.await.expect("the writes succeed"));
+        let writes = muster_load::each_once(workers.into_iter().map(order).collect(), keys * passes, drop);
+        tokio::select! {
+            tally = writes => tallies.push(tally.expect("the writes succeed")),
+            () = keep_compacting(store.connect().await) => {}
+        }
         // The merges of this store should not count for the next one.
         sleep(comparison.options.duration(10)).await;
         let written = machine::disk_bytes().zip(before).map(|(after, before)| after - before);
-        amplifications.push(written.map_or(f64::NAN, |bytes| bytes as f64 / keys as f64 / value_size as f64));
+        amplifications
+            .push(written.map_or(f64::NAN, |bytes| bytes as f64 / (keys * passes) as f64 / value_size as f64));
     }
     let results = &mut comparison.results;
     let rate = |tally: &Tally| Sample { errors: tally.errors.clone(), ..Sample::of(tally.rate()) };
