@@ -258,3 +258,22 @@ fn tasks_of_a_killed_process_end_in_a_fixed_order() {
         assert_eq!(send_while_dying(7), first);
     }
 }
+
+#[test]
+fn keep_alive_probes_notice_a_power_failure() {
+    let mut sim = two(1);
+    let received = Messages::default();
+    let messages = received.clone();
+    sim.start(B, echo);
+    sim.start(A, || async move {
+        let mut stream = TcpStream::connect(at(B)).await.unwrap();
+        stream.read_u8().await.unwrap_err();
+        messages.add("ended");
+    });
+    run_for(&mut sim, 100);
+    sim.power_off(B);
+    run_for(&mut sim, muster_sim_runtime::net::LOST - 100);
+    assert!(received.all().is_empty());
+    run_for(&mut sim, 200);
+    assert_eq!(received.all(), ["ended"]);
+}

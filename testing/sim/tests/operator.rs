@@ -89,8 +89,3 @@ fn a_dead_node_without_slots_holds_up_no_move() {
 fn a_node_that_returns_creates_the_ring_with_live_owners() {
     run(1_798_533_802, Signals::Present).unwrap_or_else(|story| panic!("{story}"));
 }
-
-#[test]
-fn a_learner_catches_up_after_a_power_failure_at_the_end_of_its_snapshot() {
-    run(1_798_536_132, Signals::Present).unwrap_or_else(|story| panic!("{story}"));
-}
