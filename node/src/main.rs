@@ -35,7 +35,9 @@ fn main() -> ExitCode {
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
-        Some(NodeCommand::Restore { file }) => exit(muster_node::startup::restore::run(file, &flags).map(print)),
+        Some(NodeCommand::Restore { file, without_ring }) => {
+            exit(muster_node::startup::restore::run(file, !without_ring, &flags).map(print))
+        }
         None => exit(muster_node::startup::run(flags)),
     }
 }

@@ -70,6 +70,10 @@ impl Run {
 
     /// Replaces everything that differs between runs.
     fn without_ids(&mut self, text: &str) -> String {
+        let mut text = text.to_owned();
+        while let Some(start) = text.find(r#","time":""#) {
+            text.replace_range(start..start + r#","time":"2026-12-29T09:30:00Z""#.len(), "");
+        }
         let words = text.split_inclusive(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c));
         let mut is_time = false;
         let replace = |piece: &str| {

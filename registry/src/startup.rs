@@ -96,6 +96,10 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
     if let Some(token) = &flags.registry_token {
         muster_listener::warn_unless_private("--registry-token", token);
     }
+    let is_open = flags.registry_token.is_none() && flags.tls.secret.is_none() && flags.tls.tls_client_ca.is_none();
+    if is_open && !serving.address.ip().is_loopback() {
+        log::warn!("every host that reaches {} can register false nodes; --secret prevents that", serving.address);
+    }
     log::info!("ready http={} data-dir={} lease={}", serving.address, flags.data_dir.display(), Span(flags.lease));
     let asked = async {
         tokio::select! {
@@ -124,7 +128,7 @@ impl Serving {
             flags.registry_token.clone().map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
         let site = Site {
             allowed_hosts: flags.allowed_hosts.clone(),
-            tls: flags.tls.load()?,
+            tls: flags.tls.load(&flags.allowed_hosts)?,
             token: token.transpose()?.map(Arc::new),
             ..Site::default()
         };

@@ -1,37 +1,60 @@
-//! `muster backup` and `muster restore`
+//! `muster backup`, `muster verify` and `muster restore`
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, IsTerminal, Read, Seek, Write};
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{self, Command};
-use std::time::UNIX_EPOCH;
+use std::process::Command;
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::backup::{FORMAT, Summary, read_format};
+use muster_client::api::time::Time;
 use muster_client::http::BackupError;
+use muster_common::checksum::Verifier;
 use muster_common::flags;
+use muster_common::progress::Progress;
+use serde_json::json;
 
 use crate::child::Signals;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
+/// How often a backup into a file begins, because its node may die.
+const ATTEMPTS: usize = 3;
+
 /// Write a backup of the running cluster
 ///
-/// It has the keys of /kv at one revision, with the leases, the users and the settings. It does not have the history or
-/// the keys of the ring. The file appears only when it is complete and its checksum is right.
+/// It has both keyspaces, the leases, the users and the settings, but not the history. The file appears only when it is
+/// complete and its checksum is right.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster backup today.backup
-  muster backup /var/backups/muster/ --keep 14")]
+  muster backup /var/backups/muster/ --keep 14
+  docker exec n1 /muster backup - > today.backup")]
 pub(crate) struct Backup {
-    /// The file, or a directory for a file named muster-REVISION-TIME.backup
+    /// The file, or a directory for a file named muster-REVISION-TIME.backup, or - for standard output
     file: PathBuf,
 
     /// With a directory: afterwards delete all but the newest N backups in it
     #[arg(long, value_name = "N", value_parser = flags::count::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
+
+    /// Save only /kv, for example while a part of the ring is unavailable
+    #[arg(long)]
+    without_ring: bool,
+}
+
+/// Check a backup, and show what it holds
+///
+/// It needs no cluster. Exits with 1 if the backup is incomplete or damaged.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster verify today.backup")]
+pub(crate) struct Verify {
+    /// The file from `muster backup`, or - for standard input
+    file: PathBuf,
 }
 
 /// Make the data directory of a new cluster from a backup, or from a snapshot file of etcd
@@ -42,8 +65,12 @@ pub(crate) struct Backup {
 #[command(after_help = "Example:
   muster restore today.backup --data-dir /var/lib/muster")]
 pub(crate) struct Restore {
-    /// The file from `muster backup` or `etcdctl snapshot save`
+    /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
     file: PathBuf,
+
+    /// Leave out the ring, because it is too large for one node. `muster import FILE` adds it later
+    #[arg(long)]
+    without_ring: bool,
 
     /// The data directory of the first node. It must be empty or missing
     #[arg(long, value_name = "DIR", env = "MUSTER_DATA_DIR")]
@@ -56,45 +83,108 @@ impl Backup {
         if !is_dir && (self.keep.is_some() || self.file.to_string_lossy().ends_with('/')) {
             return Err(Failure::new(Status::Usage, format!("{} is not a directory", self.file.display())));
         }
+        if self.file == Path::new("-") {
+            return self.stream(client).await;
+        }
+        if self.file.exists() && !is_dir && !self.file.is_file() {
+            let message = format!("{} is not a regular file; - writes to standard output", self.file.display());
+            return Err(Failure::new(Status::Usage, message));
+        }
         let dir =
             if is_dir { &self.file } else { self.file.parent().filter(|dir| *dir != "").unwrap_or(Path::new(".")) };
-        let failed = |error: io::Error| {
-            Failure::new(Status::Failed, format!("cannot write a backup in {}: {error}", dir.display()))
-        };
-        // In a container, every run has the same process id.
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let mut signals = Signals::catch()?;
-        let partial = dir.join(format!(".muster-{now}-{}.partial", process::id()));
-        let written = tokio::select! {
-            written = client.backup(&partial) => written.map_err(|error| match error {
-                BackupError::Cluster(error) => error.into(),
-                BackupError::File(error) => failed(error),
-            }),
-            signal = signals.next() => Err(Failure::of_signal(signal, "the backup was interrupted")),
+        let (file, summary) = tokio::select! {
+            saved = self.save(client, dir) => saved.map_err(|error| failure(error, dir))?,
+            signal = signals.next() => return Err(Failure::of_signal(signal, "the backup was interrupted")),
         };
-        let placed = written.and_then(|revision| {
-            let file = if is_dir { dir.join(format!("muster-{revision}-{now}.backup")) } else { self.file.clone() };
-            fs::rename(&partial, &file).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
-            Ok((revision, file))
-        });
-        let (revision, file) = placed.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-        if let Some(keep) = self.keep {
-            delete_old(dir, &file, keep).map_err(failed)?;
-        }
         let bytes = fs::metadata(&file)?.len();
-        match format {
-            Format::Json => output::json(
-                &serde_json::json!({ "file": file.to_string_lossy(), "revision": revision, "bytes": bytes }),
-            )?,
-            Format::Plain => output::line(&file.to_string_lossy())?,
-            Format::Table => output::line(&format!(
-                "wrote and verified {}: revision {revision}, {}",
-                file.display(),
-                output::size(bytes)
-            ))?,
+        let file = file.to_string_lossy();
+        let mut json = json!(summary);
+        json["file"] = json!(file);
+        json["bytes"] = json!(bytes);
+        Ok(match format {
+            Format::Json => output::json(&json),
+            Format::Plain => output::line(&file),
+            Format::Table => output::line(&format!("wrote and verified {file}, {}\n{summary}", output::size(bytes))),
+        }?)
+    }
+
+    async fn stream(&self, client: &Client) -> Result<(), Failure> {
+        if io::stdout().is_terminal() {
+            let message = "a terminal would damage the backup; redirect the output, and use `docker exec` without -t";
+            return Err(Failure::new(Status::Usage, message));
         }
+        let summary = self.download(client, io::stdout()).await;
+        let summary = summary.map_err(|error| failure(error, Path::new("standard output")))?;
+        output::remark(&format!("wrote a backup: {summary}"));
         Ok(())
     }
+
+    /// Writes a hidden file in `dir`, reads it back, and only then gives it its name.
+    async fn save(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), BackupError> {
+        let mut attempts = 1;
+        let (mut partial, summary) = loop {
+            let partial = tempfile::Builder::new().prefix(".muster-").suffix(".partial").tempfile_in(dir)?;
+            match self.download(client, &partial).await {
+                Err(error @ BackupError::Broken(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
+                summary => break (partial, summary?),
+            }
+            attempts += 1;
+        };
+        partial.as_file().sync_all()?;
+        partial.rewind()?;
+        verify(&partial)?;
+        let file = match self.file.is_dir() {
+            true => dir.join(format!("muster-{}-{}.backup", summary.revision, summary.made)),
+            false => self.file.clone(),
+        };
+        partial.persist(&file).map_err(io::Error::from)?;
+        File::open(dir)?.sync_all()?;
+        if let Some(keep) = self.keep {
+            delete_old(dir, &file, keep)?;
+        }
+        Ok((file, summary))
+    }
+
+    async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
+        let to = Progress::of_bytes("backing up", None, to);
+        if self.without_ring { client.backup_without_ring(to).await } else { client.backup(to).await }
+    }
+}
+
+fn failure(error: BackupError, place: &Path) -> Failure {
+    match error {
+        BackupError::Cluster(error) => error.into(),
+        BackupError::Broken(_) => Failure::new(Status::Failed, error.to_string()),
+        BackupError::File(error) => {
+            Failure::new(Status::Failed, format!("cannot write a backup to {}: {error}", place.display()))
+        }
+    }
+}
+
+impl Verify {
+    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        let summary =
+            if self.file == Path::new("-") { verify(io::stdin()) } else { File::open(&self.file).and_then(verify) };
+        let summary = summary.map_err(|error| Failure::of_file(&self.file, &error))?;
+        Ok(match (format, summary) {
+            (Format::Json, summary) => output::json(&summary),
+            (_, None) => output::line("the backup is intact; a release before 3.8 made it, so it lacks the ring"),
+            (_, Some(summary)) => {
+                let cluster = summary.cluster.unwrap_or_default();
+                let made = Time::At(summary.made);
+                output::line(&format!("the backup is intact; cluster {cluster} made it at {made}\n{summary}"))
+            }
+        }?)
+    }
+}
+
+/// Reads a whole backup. `None`: it is from a release before 3.8.
+pub(crate) fn verify(backup: impl Read) -> io::Result<Option<Summary>> {
+    let mut verifier = Verifier::new(Progress::of_bytes("verifying", None, backup));
+    let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("it is not a backup of Muster"))?;
+    let last_block = verifier.finish()?;
+    Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
 }
 
 /// Deletes the oldest backups by the time in their names. The `newest` stays, even if the clock was set back.
@@ -122,7 +212,9 @@ impl Restore {
             .env_remove("MUSTER_CONFIG")
             .arg("--data-dir")
             .arg(self.data_dir)
-            .args(["restore", "--"])
+            .arg("restore")
+            .args(self.without_ring.then_some("--without-ring"))
+            .arg("--")
             .arg(self.file)
             .exec();
         Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))

@@ -8,6 +8,7 @@ use clap::Args;
 use muster_client::api::quantity::Span;
 use muster_client::http::{Credentials, Login, Registry};
 use muster_client::{Client, Error};
+use muster_secret::SecretFile;
 
 /// The client port of a node that runs with its defaults on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
@@ -39,6 +40,14 @@ pub(crate) struct Connect {
     /// 10s; for `wait`: 30s or more]
     #[arg(long, global = true, value_name = "DURATION", env = "MUSTER_TIMEOUT")]
     timeout: Option<Span>,
+
+    /// The cluster's secret. It makes this command root, and all addresses use https
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_SECRET")]
+    secret: Option<PathBuf>,
+
+    /// A folder from `muster user profile`. It takes the place of --secret, --ca, --cert and --key
+    #[arg(long, global = true, value_name = "DIR", env = "MUSTER_PROFILE_DIR")]
+    profile: Option<PathBuf>,
 
     /// The user. Without a password here or in MUSTER_PASSWORD, the command asks for it
     #[arg(
@@ -102,9 +111,22 @@ pub(crate) fn identity(cert: &Option<PathBuf>, key: &Option<PathBuf>) -> Result<
 impl Connect {
     /// The credentials without the user.
     pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
-        let ca = self.ca.clone();
         let registry_token = self.registry_token.clone();
-        Ok(Credentials { ca, identity: identity(&self.cert, &self.cert_key)?, login: None, registry_token })
+        if let Some(folder) = &self.profile {
+            return Ok(Credentials { registry_token, ..Credentials::of_profile(folder) });
+        }
+        let identity = identity(&self.cert, &self.cert_key)?;
+        let issuer = self.secret()?.map(SecretFile::into_issuer);
+        Ok(Credentials { ca: self.ca.clone(), identity, login: None, registry_token, issuer })
+    }
+
+    pub(crate) fn secret(&self) -> Result<Option<SecretFile>, Error> {
+        self.secret.as_deref().map(SecretFile::open).transpose().map_err(|error| Error::Invalid(error.0))
+    }
+
+    /// The same cluster, as a holder of this secret.
+    pub(crate) fn with_secret(self, file: PathBuf) -> Self {
+        Self { secret: Some(file), profile: None, ..self }
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, Error> {

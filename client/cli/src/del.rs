@@ -3,6 +3,7 @@
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::Key;
+use muster_client::api::kv::MAX_PAGE;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -11,6 +12,7 @@ use crate::output::{self, Format};
 /// Delete a key, or all keys that start with a prefix
 ///
 /// Exits with 3 if the key does not exist. A prefix is deleted atomically: readers see all of its keys or none.
+/// `muster revert` brings them back.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster del greeting
@@ -33,12 +35,16 @@ pub(crate) struct Del {
     /// Confirm that an empty prefix is meant, which deletes every key
     #[arg(long)]
     all: bool,
+
+    /// Only list the keys that --prefix would delete
+    #[arg(long, conflicts_with = "key")]
+    dry_run: bool,
 }
 
 impl Del {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let Some(key) = self.key else {
-            return delete_prefix(client, self.prefix, self.all, format).await;
+            return delete_prefix(client, self.prefix, self.all, self.dry_run, format).await;
         };
         // A process that writes once needs no session.
         let mut delete = client.delete(key).idempotency_key(Uuid::new_v4());
@@ -57,7 +63,13 @@ impl Del {
     }
 }
 
-async fn delete_prefix(client: &Client, prefix: Option<Key>, all: bool, format: Format) -> Result<(), Failure> {
+async fn delete_prefix(
+    client: &Client,
+    prefix: Option<Key>,
+    all: bool,
+    dry_run: bool,
+    format: Format,
+) -> Result<(), Failure> {
     let usage = |message: &str| Err(Failure::new(Status::Usage, message));
     let Some(prefix) = prefix else {
         return usage(
@@ -74,6 +86,7 @@ async fn delete_prefix(client: &Client, prefix: Option<Key>, all: bool, format: 
                 "--all deletes every key, but a prefix is given; nothing was deleted\nLeave out one of them.",
             );
         }
+        _ if dry_run => return preview(client, prefix, format).await,
         (true, true) => client.delete_prefix(prefix).everything(),
         (false, false) => client.delete_prefix(prefix),
     };
@@ -85,6 +98,22 @@ async fn delete_prefix(client: &Client, prefix: Option<Key>, all: bool, format: 
             let keys = usize::try_from(done.deleted).unwrap_or(usize::MAX);
             output::line(&format!("deleted {} at revision {}", output::count(keys, "key", "keys"), done.revision))?;
         }
+    }
+    Ok(())
+}
+
+async fn preview(client: &Client, prefix: Key, format: Format) -> Result<(), Failure> {
+    let mut keys = client.list(prefix).keys_only().linearizable().page_size(MAX_PAGE);
+    let mut count = 0;
+    while let Some(entry) = keys.next().await? {
+        count += 1;
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "key": entry.key }))?,
+            Format::Table | Format::Plain => output::line(&output::escaped(entry.key.as_bytes()))?,
+        }
+    }
+    if format == Format::Table {
+        output::line(&format!("would delete {}; nothing was changed", output::count(count, "key", "keys")))?;
     }
     Ok(())
 }

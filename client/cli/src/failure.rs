@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 
 use muster_client::Error;
@@ -44,6 +45,12 @@ impl Failure {
     /// This program ends because it got a signal.
     pub(crate) fn of_signal(signal: Signal, message: impl Into<String>) -> Self {
         Self::of_program(ExitStatus::from_raw(signal.as_raw()), message)
+    }
+
+    /// An input file cannot be used. `-` is standard input.
+    pub(crate) fn of_file(path: &Path, error: &io::Error) -> Self {
+        let path = if path == "-" { Path::new("standard input") } else { path };
+        Self::new(Status::Failed, format!("cannot use {}: {error}", path.display()))
     }
 
     /// Says what the command did before it failed.

@@ -11,6 +11,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
+use crate::history::AsOf;
 use crate::output::{self, Format};
 
 /// Read a key
@@ -29,9 +30,8 @@ pub(crate) struct Get {
     #[arg(value_parser = crate::key())]
     key: Key,
 
-    /// Read the value as it was at this revision
-    #[arg(long, value_name = "REVISION")]
-    revision: Option<u64>,
+    #[command(flatten)]
+    as_of: AsOf,
 
     /// Have a majority confirm that there is no newer value
     #[arg(long, conflicts_with = "max_staleness")]
@@ -65,7 +65,8 @@ struct Shown<'a> {
 impl Get {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut get = client.get(self.key.clone());
-        if let Some(revision) = self.revision {
+        let revision = self.as_of.revision(client).await?;
+        if let Some(revision) = revision {
             get = get.revision(revision);
         }
         if self.linearizable {
@@ -76,7 +77,7 @@ impl Get {
         }
         let Some(entry) = get.await? else {
             let key = output::escaped(self.key.as_bytes());
-            let hint = match (self.revision, self.linearizable) {
+            let hint = match (revision, self.linearizable) {
                 (Some(revision), _) => format!(" at revision {revision}"),
                 (None, true) => String::new(),
                 (None, false) => " in this node's copy; use --linearizable to ask the majority".to_owned(),

@@ -10,6 +10,7 @@ use muster_client::http::Entry;
 use muster_common::flags::count;
 
 use crate::failure::Failure;
+use crate::history::AsOf;
 use crate::output::{self, Format};
 
 /// List keys and values, in byte order of the keys
@@ -22,15 +23,18 @@ use crate::output::{self, Format};
   muster list -o json | jq -r .key
 
 Tables shorten long values. Tables and plain text escape control characters. JSON has one line for each
-key, with the exact value in base64.")]
+key, with the exact value in base64, and with `text` if it is UTF-8.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
     prefix: Key,
 
-    /// List the keys as they were at this revision
-    #[arg(long, value_name = "REVISION")]
-    revision: Option<u64>,
+    /// The same as the argument, as in `del` and `watch`
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix", value_parser = crate::key())]
+    prefix_flag: Option<Key>,
+
+    #[command(flatten)]
+    as_of: AsOf,
 
     /// Omit the values
     #[arg(long)]
@@ -45,11 +49,21 @@ pub(crate) struct List {
     linearizable: bool,
 }
 
+/// A key as JSON. `text` is present if the value is UTF-8.
+#[derive(serde::Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    item: Item,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'a str>,
+}
+
 impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
-        let mut pages = client.list(self.prefix).page_size(left.clamp(1, MAX_PAGE));
-        if let Some(revision) = self.revision {
+        let mut pages = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
+        let revision = self.as_of.revision(client).await?;
+        if let Some(revision) = revision {
             pages = pages.revision(revision);
         }
         if self.keys {
@@ -76,7 +90,7 @@ fn show(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Res
     let key = |entry: &Entry| output::escaped(entry.key.as_bytes());
     match format {
         Format::Json => page.iter().try_for_each(|entry| {
-            output::json(&Item {
+            let item = Item {
                 key: entry.key.clone(),
                 value: (!keys).then(|| Value(entry.value.clone())),
                 content_type: entry.content_type.clone(),
@@ -84,7 +98,8 @@ fn show(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Res
                 lease: entry.lease,
                 create_revision: entry.create_revision,
                 modify_revision: entry.modify_revision,
-            })
+            };
+            output::json(&Shown { item, text: str::from_utf8(&entry.value).ok().filter(|_| !keys) })
         }),
         Format::Plain if keys => page.iter().try_for_each(|entry| output::line(&key(entry))),
         Format::Plain => page

@@ -3,6 +3,7 @@
 //! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
 
 mod backup;
+mod batch;
 mod bench;
 mod child;
 mod compact;
@@ -11,6 +12,7 @@ mod config;
 mod connect;
 mod del;
 mod doctor;
+mod export;
 mod failure;
 mod get;
 mod history;
@@ -27,8 +29,10 @@ mod output;
 mod put;
 mod ready;
 mod registry;
+mod revert;
 mod ring;
 mod role;
+mod secret;
 mod socket;
 mod status;
 mod survey;
@@ -96,11 +100,12 @@ struct Cli {
 enum Command {
     Put(put::Put),
     Get(get::Get),
-    #[command(visible_alias = "delete")]
+    #[command(visible_aliases = ["delete", "rm"])]
     Del(del::Del),
     List(list::List),
     Watch(watch::Watch),
     History(history::History),
+    Revert(revert::Revert),
     Txn(txn::Txn),
     Lease(lease::Lease),
     Lock(lock::Lock),
@@ -114,8 +119,11 @@ enum Command {
     Ring(ring::Ring),
     Config(config::Config),
     Backup(backup::Backup),
+    Verify(backup::Verify),
     Restore(backup::Restore),
+    Export(export::Export),
     Import(import::Import),
+    Secret(secret::Secret),
     User(user::User),
     Role(role::Role),
     Login(user::Login),
@@ -162,6 +170,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::List(list) => list.run(&client()?, output).await,
         Command::Watch(watch) => watch.run(&client()?, output).await,
         Command::History(history) => history.run(&client()?, output).await,
+        Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,
@@ -169,17 +178,18 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Members(members) => members.run(&client()?, output).await,
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,
-        Command::Doctor(doctor) => {
-            doctor.run(&client()?, &connect.given_registries()?, connect.cluster(), output).await
-        }
+        Command::Doctor(doctor) => doctor.run(&connect, output).await,
         Command::Leave(leave) => leave.run(&client()?, output).await,
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
         Command::Config(config) => config.run(&client()?, output).await,
         Command::Backup(backup) => backup.run(&client()?, output).await,
+        Command::Verify(verify) => verify.run(output),
         Command::Restore(restore) => restore.run(),
+        Command::Export(export) => export.run(&client()?).await,
         Command::Import(import) => import.run(&connect).await,
-        Command::User(user) => user.run(&client()?, output).await,
+        Command::Secret(secret) => secret.run(connect).await,
+        Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
         Command::Login(login) => login.run(&client()?, output).await,
         Command::Keys(keys) => keys.run(&connect, output).await,

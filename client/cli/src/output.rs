@@ -65,6 +65,11 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
     printed(writeln!(io::stdout().lock(), "{text}"))
 }
 
+/// Prints a line to standard error, because standard output has data.
+pub(crate) fn remark(text: &str) {
+    let _: Result<_, _> = writeln!(io::stderr(), "{text}");
+}
+
 /// Prints a value as one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     line(&serde_json::to_string(value)?)

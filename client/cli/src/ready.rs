@@ -24,11 +24,11 @@ pub(crate) struct Ready {
 impl Ready {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        let client = Client::builder()
-            .endpoint(at)
-            .credentials(connect.certificates()?)
-            .attempt_timeout(connect.timeout())
-            .build()?;
+        let mut credentials = connect.certificates()?;
+        // A health check needs no TLS, and the server may have a certificate of another authority.
+        credentials.issuer.take_if(|_| at.starts_with("http://"));
+        let client =
+            Client::builder().endpoint(at).credentials(credentials).attempt_timeout(connect.timeout()).build()?;
         let health = client.readiness().await?;
         if format == Format::Json {
             output::json(&health)?;

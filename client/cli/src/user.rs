@@ -1,19 +1,22 @@
 //! `muster user` and `muster login`
 
 use std::io::{self, IsTerminal};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::users::Change;
 
+use crate::connect::Connect;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+use crate::secret;
 
 /// List, add or change users
 ///
-/// A cluster is open until its first user exists. That user must be root, who may do everything. A new password is read
-/// from the terminal, or from the first line of standard input.
+/// Without a secret, a cluster is open until its first user exists. That user must be root, who may do everything. A new
+/// password is read from the terminal, or from the first line of standard input.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster user add root                  from now on, every request needs a user
@@ -33,15 +36,19 @@ enum UserCommand {
     Add {
         /// The name of the user
         name: String,
-        /// The user logs in only with a client certificate that has this common name
+        /// The user logs in only with a profile, or a certificate that has this common name
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user
     #[command(visible_alias = "delete")]
     Del { name: String },
-    /// Set a user's password, and end that user's tokens
+    /// Set a user's password, and end that user's profiles and tokens
     Passwd { name: String },
+    /// Write the credentials of an application: ca.pem, cert.pem and key.pem. It needs --secret
+    Profile { name: String, folder: PathBuf },
+    /// Revoke all profiles and tokens of a user
+    Logout { name: String },
     /// Give a role to a user
     Grant { name: String, role: String },
     /// Take a role from a user
@@ -66,11 +73,19 @@ pub(crate) struct Login {
 }
 
 impl User {
-    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let client = &connect.client()?;
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
             UserCommand::List => return list(client, format).await,
+            UserCommand::Profile { name, folder } => {
+                secret::write_profile(connect, &name, &folder).await?;
+                return report(&format!("wrote the profile of {name} to {}", folder.display()), format);
+            }
+            UserCommand::Logout { name } => {
+                (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
+            }
             UserCommand::Add { name, no_password } => {
-                let is_first = client.users().await?.users.is_empty();
+                let is_first = client.users().await?.users.is_empty() && connect.secret()?.is_none();
                 let done =
                     format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
                 let password = if no_password { None } else { Some(new_password(&name)?) };
@@ -104,6 +119,10 @@ impl Login {
 /// Makes a change, and says `done`.
 pub(crate) async fn apply(client: &Client, change: &Change, done: &str, format: Format) -> Result<(), Failure> {
     client.change_users(change).await?;
+    report(done, format)
+}
+
+fn report(done: &str, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(&serde_json::json!({ "done": done }))?,
         Format::Plain => {}

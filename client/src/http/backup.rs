@@ -1,18 +1,16 @@
-//! Backups of the log keyspace.
+//! Backups.
 
-use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
 use std::time::Duration;
 
-use muster_common::checksum;
+use muster_common::checksum::Verifier;
 use tokio::time::timeout;
 
 use super::client::Client;
 use super::error::Error;
 use super::routes::Aim;
 use super::transport::Request;
-use crate::api::header;
+use crate::api::backup::Summary;
 
 /// A node may be silent for a minute in the middle of a backup.
 const SILENCE: Duration = Duration::from_secs(60);
@@ -20,37 +18,49 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// Why there is no backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// No node has sent a whole one.
+    /// No node has begun one. Nothing was written.
     #[error(transparent)]
     Cluster(#[from] Error),
-    /// The file cannot be written, or does not read back as it was sent.
+    /// The bytes that were written are not a whole backup. Another attempt may succeed.
+    #[error("the backup is unusable: {0}")]
+    Broken(String),
+    /// The destination takes no more bytes.
     #[error(transparent)]
     File(#[from] io::Error),
 }
 
 impl Client {
-    /// Writes a backup into a new file, syncs it, and verifies its checksum. Returns its revision.
+    /// Writes a backup of both keyspaces, verifies its checksum, and returns what it holds.
     ///
-    /// It needs the role `root`. The client's timeout limits only the wait for the first byte. The file has the hashes of
-    /// all passwords, so only its owner may read it. After an error, the caller deletes it. Blocks on the disk.
-    pub async fn backup(&self, path: &Path) -> Result<u64, BackupError> {
-        let mut options = File::options();
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let mut file = options.write(true).create_new(true).open(path)?;
-        let request = Request { waits: true, streams: true, slow: true, ..Request::get("/backup".to_owned()) };
+    /// It needs the role `root`, and nodes of release 3.8. The client's timeout limits only the wait for the first byte.
+    /// The backup has the hashes of all passwords, so keep it secret. Blocks while `to` does.
+    pub async fn backup(&self, to: impl Write) -> Result<Summary, BackupError> {
+        self.download("/backup", to).await
+    }
+
+    /// Like [`Self::backup`], but only of `/kv`. It also works while a part of the ring is unavailable.
+    pub async fn backup_without_ring(&self, to: impl Write) -> Result<Summary, BackupError> {
+        self.download("/backup?without_ring=true", to).await
+    }
+
+    async fn download(&self, target: &str, mut to: impl Write) -> Result<Summary, BackupError> {
+        let broken = |why: &str| BackupError::Broken(why.to_owned());
+        let request = Request { waits: true, streams: true, slow: true, ..Request::get(target.to_owned()) };
         let mut answer = self.call(&request, Aim::Any, None).await?;
-        let (Some(revision), Some(mut body)) = (answer.number(header::REVISION), answer.rest.take()) else {
-            return Err(answer.garbled(false, "the answer is not a backup".to_owned()).into());
-        };
+        let mut body = answer.rest.take().ok_or_else(|| answer.garbled(false, "it is not a backup".to_owned()))?;
+        let mut verifier = Verifier::new(io::empty());
         loop {
-            match timeout(SILENCE, body.chunk()).await {
-                Ok(Ok(Some(piece))) => file.write_all(&piece)?,
+            let piece = match timeout(SILENCE, body.chunk()).await {
+                Ok(Ok(Some(piece))) => piece,
                 Ok(Ok(None)) => break,
-                Ok(Err(_)) | Err(_) => return Err(answer.garbled(false, "the backup broke off".to_owned()).into()),
-            }
+                Ok(Err(_)) | Err(_) => return Err(broken("it broke off; see `muster doctor` and the log of the node")),
+            };
+            verifier.update(&piece);
+            to.write_all(&piece)?;
         }
-        file.sync_all()?;
-        Ok(checksum::is_intact(path)?.then_some(revision).ok_or_else(|| io::Error::other("its checksum is wrong"))?)
+        to.flush()?;
+        let last_block = verifier.finish().map_err(|error| broken(&error.to_string()))?;
+        serde_json::from_slice(&last_block)
+            .map_err(|_| broken("the node leaves out the ring; upgrade it to 3.8, or use the client of its release"))
     }
 }

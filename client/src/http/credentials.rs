@@ -1,15 +1,15 @@
 //! How a client proves who it is, and which servers it trusts.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_common::tls::{self, FileError, Renewing};
+use muster_common::tls::{self, ANY_SERVER, FileError, Issuer, Renewing};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
@@ -30,6 +30,8 @@ pub struct Credentials {
     pub login: Option<Login>,
     /// The file with the token that registries ask for. Only registries get it.
     pub registry_token: Option<PathBuf>,
+    /// The cluster's secret, which only Muster's own programs have. With it, all addresses use TLS.
+    pub issuer: Option<Arc<dyn Issuer>>,
 }
 
 /// The credentials of a user.
@@ -42,6 +44,12 @@ pub enum Login {
 }
 
 impl Credentials {
+    /// The credentials in a folder from `muster user profile`.
+    pub fn of_profile(folder: impl AsRef<Path>) -> Self {
+        let file = |name| folder.as_ref().join(name);
+        Self { ca: Some(file("ca.pem")), identity: Some((file("cert.pem"), file("key.pem"))), ..Self::default() }
+    }
+
     /// The settings of TLS.
     ///
     /// # Errors
@@ -52,18 +60,31 @@ impl Credentials {
                 verifier(tls::authorities(&path)?).map_err(|e| FileError::of(&path, e))
             })
         });
-        let verifier = Verifier(authorities.transpose()?, tls::provider().signature_verification_algorithms);
+        let verifier = Verifier {
+            authorities: authorities.transpose()?,
+            issuer: self.issuer.clone(),
+            algorithms: tls::provider().signature_verification_algorithms,
+        };
         let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| FileError(error.to_string()))?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let Some((cert, key)) = self.identity.clone() else { return Ok(builder.with_no_client_auth()) };
-        let identity = Renewing::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?;
-        Ok(builder.with_client_cert_resolver(Arc::new(Identity(identity))))
+        let identity = match (self.identity.clone(), self.issuer.clone()) {
+            (Some((cert, key)), _) => {
+                Identity::Files(Renewing::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?)
+            }
+            (None, Some(issuer)) => Identity::Issued(issuer),
+            (None, None) => return Ok(builder.with_no_client_auth()),
+        };
+        let mut config = builder.with_client_cert_resolver(Arc::new(identity));
+        // A resumed session would keep a certificate whose files were replaced.
+        config.resumption = Resumption::disabled();
+        Ok(config)
     }
 
     /// The scheme of addresses without one. It is that of the `first` address if that has one.
     pub fn scheme(&self, first: Option<&str>) -> &'static str {
         match first.and_then(|url| url.split_once("://")) {
+            _ if self.issuer.is_some() => "https",
             Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => "https",
             None if self.ca.is_some() || self.identity.is_some() => "https",
             _ => "http",
@@ -97,11 +118,17 @@ impl fmt::Debug for Login {
 
 /// The client's certificate and key.
 #[derive(Debug)]
-struct Identity(Renewing<CertifiedKey>);
+enum Identity {
+    Files(Renewing<CertifiedKey>),
+    Issued(Arc<dyn Issuer>),
+}
 
 impl ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.current())
+        match self {
+            Self::Files(files) => Some(files.current()),
+            Self::Issued(issuer) => issuer.identity().map(Arc::new),
+        }
     }
 
     fn has_certs(&self) -> bool {
@@ -123,7 +150,12 @@ static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = Lazy
 
 /// The usual verification of rustls, with authorities that may change.
 #[derive(Debug)]
-struct Verifier(Option<Renewing<Arc<WebPkiServerVerifier>>>, WebPkiSupportedAlgorithms);
+struct Verifier {
+    /// `None`: those of the system.
+    authorities: Option<Renewing<Arc<WebPkiServerVerifier>>>,
+    issuer: Option<Arc<dyn Issuer>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -134,8 +166,23 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verifier = self.0.as_ref().map_or_else(|| SYSTEM.clone(), |given| Ok((*given.current()).clone()))?;
-        verifier.verify_server_cert(certificate, chain, name, ocsp, now)
+        let verify = |verifier: &WebPkiServerVerifier| {
+            verifier.verify_server_cert(certificate, chain, name, ocsp, now).or_else(|error| {
+                let Ok(any) = ServerName::try_from(ANY_SERVER) else { return Err(error) };
+                verifier.verify_server_cert(certificate, chain, &any, ocsp, now).map_err(|_| error)
+            })
+        };
+        let by_authorities = || match &self.authorities {
+            Some(given) => verify(&given.current()),
+            None => SYSTEM.clone()?.verify_server_cert(certificate, chain, name, ocsp, now),
+        };
+        let Some(issuer) = &self.issuer else { return by_authorities() };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(issuer.authorities());
+        match verify(&*verifier(Arc::new(roots))?) {
+            Err(_) if self.authorities.is_some() => by_authorities(),
+            by_secret => by_secret,
+        }
     }
 
     fn verify_tls12_signature(
@@ -144,7 +191,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.1)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -153,10 +200,10 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.1)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.1.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }

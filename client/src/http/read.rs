@@ -14,8 +14,11 @@ use super::routes::Aim;
 use super::target::Target;
 use super::transport::{Answer, Request};
 use super::write::Call;
+use crate::api::cluster::Revision;
+use crate::api::kv::PauseRetention;
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
+use crate::api::time::Time;
 use crate::api::watch::History;
 use crate::api::{Key, header};
 
@@ -145,6 +148,19 @@ impl Client {
     pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
         let target = Target::new(format!("/history/{}", Key::new(key)?.to_path())).query_if("revision", revision);
         self.read(Freshness::default().query(target, self), Aim::Any).await?.into_json()
+    }
+
+    /// Returns the last revision before a time, or else the latest one. Fails with `BadRequest` if the time is ambiguous,
+    /// in the future or before the history.
+    pub async fn revision_at(&self, time: Option<Time>) -> Result<u64, Error> {
+        let answer = self.read(Target::new("/revision").query_if("time", time), Aim::Leader).await?;
+        answer.into_json().map(|Revision { revision }| revision)
+    }
+
+    /// Keeps the whole history for the next hour, as far as the disks have room. The client must be allowed to read and
+    /// write the keys with this prefix.
+    pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
+        self.change("/retention/pause".to_owned(), &PauseRetention { prefix: prefix.into() }).await
     }
 
     /// Sends a read that may wait for a leader or a revision.

@@ -31,6 +31,8 @@ pub(super) struct Transport {
     /// The scheme of addresses that have none.
     scheme: &'static str,
     /// The header `Authorization`.
+    /// Whether `http://` means `https://` too.
+    needs_tls: bool,
     authorization: Option<HeaderValue>,
     registry_token: Option<Arc<Renewing<String>>>,
 }
@@ -173,6 +175,7 @@ impl Transport {
         Ok(Self {
             http,
             scheme: credentials.scheme(first),
+            needs_tls: credentials.issuer.is_some(),
             authorization: credentials.login.as_ref().map(Login::header).transpose()?,
             registry_token: token.transpose().map_err(invalid)?.map(Arc::new),
         })
@@ -195,6 +198,7 @@ impl Transport {
         if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
             return Err(refuse("it must be a host and a port"));
         }
+        let scheme = if self.needs_tls { "https" } else { scheme };
         match (parsed.host_str(), parsed.port_or_known_default()) {
             (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(format!("{scheme}://{host}:{port}").into()),
             _ => Err(refuse("it must be a host and a port")),
@@ -271,12 +275,7 @@ fn lost(error: &reqwest::Error) -> Lost {
         cause = inner;
     }
     let reason = if error.is_timeout() { "no connection in time".to_owned() } else { cause.to_string() };
-    let hint = match reason {
-        _ if reason.contains("InvalidContentType") => " (the server has no TLS; use http://)",
-        _ if reason.contains("UnknownIssuer") => " (name the authority that has signed it; the flag is --ca)",
-        _ => "",
-    };
-    Lost { unsent: error.is_connect() || error.is_builder(), reason: reason + hint }
+    Lost { unsent: error.is_connect() || error.is_builder(), reason: tls::explained(&reason) }
 }
 
 impl Answer {

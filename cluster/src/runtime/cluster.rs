@@ -381,6 +381,11 @@ impl Cluster {
         self.inner.dialler.keys.ring()
     }
 
+    /// Replaces the keys of this member only. The caller has saved them. Streams that use a removed key end.
+    pub fn replace_keys(&self, keys: &Keyring) {
+        self.inner.dialler.keys.replace(keys);
+    }
+
     /// Opens a stream of one of the program's kinds, 16 to 255. The peer may be a failed member.
     ///
     /// # Errors

@@ -146,6 +146,12 @@ impl SharedKeyring {
         if let Some(store) = &mut *store {
             store.store(&after)?;
         }
+        self.replace(&after);
+        Ok(after)
+    }
+
+    /// Uses a keyring without saving it. Streams that use a removed key end.
+    pub(super) fn replace(&self, after: &Keyring) {
         self.ring.send_replace(after.clone());
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         streams.retain(|stream| {
@@ -156,7 +162,6 @@ impl SharedKeyring {
             }
             is_valid
         });
-        Ok(after)
     }
 
     /// Registers a stream that uses this entry of the keyring.

@@ -174,6 +174,24 @@ pub struct Status {
     pub disk: Disk,
     /// Metrics of the stream to each peer.
     pub network: Vec<Link>,
+    /// How the node is secured. Releases before 3.8 leave it out.
+    pub security: Option<Security>,
+}
+
+/// How a node is secured.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Security {
+    /// Whether clients need a user or a certificate.
+    pub authenticates: bool,
+    /// Whether clients need TLS.
+    pub encrypts_clients: bool,
+    /// Whether other nodes need a key.
+    pub encrypts_peers: bool,
+    /// The names of the secrets in the file of `--secret`. There are two during a rotation.
+    pub secrets: Vec<String>,
+    /// The time until `--tls-cert` expires. It is negative afterwards, and `null` without that flag.
+    pub certificate_seconds_left: Option<i64>,
 }
 
 impl Status {

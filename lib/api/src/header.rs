@@ -14,6 +14,8 @@ pub const KEY_VERSION: &str = "muster-key-version";
 pub const LEASE: &str = "muster-lease";
 /// The oldest revision that can be read; on listings. It is absent until the history has begun.
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
+/// The revision at which a key was read, if the request has `revision` or `time`.
+pub const READ_REVISION: &str = "muster-read-revision";
 /// An upper bound of how stale the answer is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";
 /// Names the versions of a key that a client has read; `none`: it has read nothing. The client sends it with its next

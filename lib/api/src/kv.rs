@@ -116,6 +116,18 @@ pub struct Compacted {
     pub oldest_revision: u64,
 }
 
+/// The body of `POST /retention/pause`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PauseRetention {
+    /// The prefix that the client wants to revert. It needs the permission to read and write these keys.
+    pub prefix: Key,
+}
+
+/// How long such a pause lasts.
+pub const RETENTION_PAUSE: std::time::Duration = std::time::Duration::from_secs(3_600);
+
 /// The number of keys of a page without `limit`.
 pub const DEFAULT_PAGE: usize = 100;
 /// The largest number of keys of a page.

@@ -15,6 +15,8 @@ use crate::quantity::Span;
 pub const MIN_TTL: Duration = Duration::from_secs(1);
 /// Ten years.
 pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+/// The keys of all locks begin with this.
+pub const LOCKS: &str = "_locks/";
 
 /// The id of a lease. As text and in JSON it has 16 hexadecimal digits, because JavaScript rounds large numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -143,5 +145,5 @@ pub struct Holder {
 
 /// The prefix in `/kv` under which the holder of a lock and the clients that wait for it have a key each.
 pub fn lock_prefix(name: &Key) -> String {
-    format!("_locks/{}/", name.to_path())
+    format!("{LOCKS}{}/", name.to_path())
 }

@@ -3,6 +3,7 @@
 //! Servers and clients use their own types internally and convert. This crate needs neither an HTTP library nor a
 //! command line parser, so any crate may depend on it.
 
+pub mod backup;
 pub mod cluster;
 pub mod error;
 pub mod header;
@@ -16,6 +17,7 @@ pub mod quantity;
 pub mod registry;
 pub mod ring;
 pub mod session;
+pub mod time;
 pub mod txn;
 pub mod users;
 pub mod watch;

@@ -31,6 +31,9 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// False if the user can log in only with a client certificate.
     pub has_password: bool,
+    /// Profiles name it. It changes with the password, and when the user is logged out.
+    #[serde(default)]
+    pub generation: String,
 }
 
 /// The right to use some keys.
@@ -104,6 +107,8 @@ pub enum Change {
     DeleteUser { user: String },
     /// Sets a user's password of 1 to 72 bytes, and ends that user's tokens.
     SetPassword { user: String, password: String },
+    /// Ends all profiles and tokens of a user.
+    LogOut { user: String },
     /// Gives a role to a user.
     GrantRole { user: String, role: String },
     /// Takes a role from a user.

@@ -20,6 +20,10 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,
+    /// When the leader took the write, such as `2026-12-29T09:30:00Z`. Only `/history` has it, as far as it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub time: Option<String>,
 }
 
 impl Event {

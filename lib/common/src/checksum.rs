@@ -1,28 +1,54 @@
 //! The checksum of a backup: its last 32 bytes are the SHA-256 of all others. etcd's snapshot files end in the same way.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
 
 use ring::digest::{Context, SHA256};
 
 /// The length of the checksum.
-pub const LENGTH: u64 = 32;
+const LENGTH: usize = 32;
+/// The bytes before the checksum are a multiple of this.
+pub const BLOCK: usize = 512;
 
-/// Reads a whole file, and returns whether it ends with its checksum.
-///
-/// # Errors
-/// When it cannot be read.
-pub fn is_intact(path: &Path) -> io::Result<bool> {
-    let file = File::open(path)?;
-    let Some(length) = file.metadata()?.len().checked_sub(LENGTH) else { return Ok(false) };
-    let mut content = file.take(length);
-    let mut sum = Context::new(&SHA256);
-    let mut buffer = vec![0; 1 << 20];
-    while let read @ 1.. = content.read(&mut buffer)? {
-        sum.update(&buffer[..read]);
+/// Verifies the bytes that are read through it, or that it is given.
+pub struct Verifier<R> {
+    reader: R,
+    sum: Context,
+    /// The last bytes, which are not in the sum yet.
+    tail: Vec<u8>,
+}
+
+impl<R: Read> Verifier<R> {
+    /// Begins at the first byte of a file.
+    pub fn new(reader: R) -> Self {
+        Self { reader, sum: Context::new(&SHA256), tail: Vec::new() }
     }
-    let mut written = [0; LENGTH as usize];
-    content.into_inner().read_exact(&mut written)?;
-    Ok(sum.finish().as_ref() == written)
+
+    /// Takes the next bytes.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.tail.extend_from_slice(bytes);
+        let settled = self.tail.len().saturating_sub(BLOCK + LENGTH);
+        self.sum.update(self.tail.drain(..settled).as_slice());
+    }
+
+    /// Reads the rest, and returns the last block before the checksum.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or its checksum is wrong.
+    pub fn finish(mut self) -> io::Result<Vec<u8>> {
+        io::copy(&mut self, &mut io::sink())?;
+        let written = self.tail.split_off(self.tail.len().saturating_sub(LENGTH));
+        self.sum.update(&self.tail);
+        if self.sum.finish().as_ref() != written {
+            return Err(io::Error::other("its checksum is wrong, so it is incomplete or damaged"));
+        }
+        Ok(self.tail)
+    }
+}
+
+impl<R: Read> Read for Verifier<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.reader.read(buffer)?;
+        self.update(&buffer[..length]);
+        Ok(length)
+    }
 }

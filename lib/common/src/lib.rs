@@ -9,4 +9,7 @@ pub mod logging;
 pub mod manual;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+#[cfg(feature = "program")]
+pub mod progress;
+pub mod rare;
 pub mod tls;

@@ -14,6 +14,44 @@ use rustls::sign::CertifiedKey;
 /// The files are read at most once a second, and only when their content is needed.
 const CHECK: Duration = Duration::from_secs(1);
 
+/// Every server with a secret has this name in its certificate. No public authority signs such a name. So Muster's
+/// clients accept it for any address, which a proxy or a published port may have changed.
+pub const ANY_SERVER: &str = "server.muster.invalid";
+
+/// Makes the certificates of a client on demand.
+pub trait Issuer: fmt::Debug + Send + Sync {
+    /// The authorities that the client trusts.
+    fn authorities(&self) -> Vec<CertificateDer<'static>>;
+
+    /// A certificate for a new connection.
+    fn identity(&self) -> Option<CertifiedKey>;
+}
+
+/// Adds the cause and the cure to an error of TLS. It takes the text, because HTTP libraries hide the error's type.
+pub fn explained(error: &str) -> String {
+    const ADVICE: [(&str, &str); 12] = [
+        ("InvalidContentType", "the server has no TLS; use http://"),
+        (
+            "UnknownIssuer",
+            "its authority is not trusted here; use the cluster's secret or a present profile, or name the authority: clients have --ca, and servers have --tls-client-ca and --registry-ca",
+        ),
+        ("BadSignature", "another authority of the same name has signed it; use the file of the right authority"),
+        ("CaUsedAsEndEntity", "it is the certificate of an authority; use a certificate that the authority has signed"),
+        ("UnsupportedCertVersion", "it has X.509 version 1; sign it again with an extension, such as extendedKeyUsage"),
+        ("UnsupportedSignatureAlgorithm", "sign it again with SHA-256, by an authority with RSA, P-256 or P-384"),
+        ("not valid for name", "use one of its names, or add this name to it"),
+        ("not valid yet", "check the clocks of both machines"),
+        ("certificate expired", "renew it, or check the clock of this machine"),
+        ("CertificateExpired", "the other side finds this side's certificate expired; renew it, or check the clocks"),
+        ("UnknownCA", "the other side does not trust this side's authority; give both the same secret or authority"),
+        ("failed to parse private key", "Muster takes RSA, P-256, P-384 and Ed25519, but not P-521; make another key"),
+    ];
+    match ADVICE.iter().find(|(sign, _)| error.contains(sign)) {
+        Some((_, advice)) => format!("{error} ({advice})"),
+        None => error.to_owned(),
+    }
+}
+
 /// A file cannot be used. The text names it and says why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -91,8 +129,8 @@ pub fn identity(cert: &Path, key: &Path) -> Result<CertifiedKey, FileError> {
         .map_err(|_| FileError::of(key, "it holds no private key in PEM format without a passphrase"))?;
     CertifiedKey::from_der(chain, private, &provider()).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => FileError::of(key, format!("it is not the key of {}", cert.display())),
-        error @ rustls::Error::InvalidCertificate(_) => FileError::of(cert, error),
-        error => FileError::of(key, error),
+        error @ rustls::Error::InvalidCertificate(_) => FileError::of(cert, explained(&error.to_string())),
+        error => FileError::of(key, explained(&error.to_string())),
     })
 }
 

@@ -16,10 +16,9 @@ use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
-use muster_common::tls::Renewing;
 use subtle::ConstantTimeEq;
 
-use crate::Site;
+use crate::{Site, Tls};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -39,8 +38,8 @@ impl Guard {
     }
 
     /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
-    pub(crate) fn refusal(&self, request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<HttpResponse> {
-        let (mut head, code, message) = match lacking(request, token).filter(|_| !is_health_check(request.path())) {
+    pub(crate) fn refusal(&self, request: &HttpRequest, site: &Site) -> Option<HttpResponse> {
+        let (mut head, code, message) = match lacking(request, site).filter(|_| !is_health_check(request.path())) {
             Some(reason) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, reason.to_owned()),
             None => {
                 let reason = self.why_denied(request.method(), request.headers())?;
@@ -86,13 +85,28 @@ pub fn host_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// The credential that a request lacks.
-fn lacking(request: &HttpRequest, token: Option<&Renewing<String>>) -> Option<&'static str> {
-    crate::peer(request).and_then(|peer| peer.missing_credential).or_else(|| {
-        let token = token.filter(|_| !is_public(request.path()))?.current();
-        let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
-        let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
-        (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
-    })
+fn lacking(request: &HttpRequest, site: &Site) -> Option<&'static str> {
+    crate::peer(request).and_then(|peer| peer.missing_credential).or_else(|| lacking_secret(request, site)).or_else(
+        || {
+            let token = site.token.as_ref().filter(|_| !is_public(request.path()))?.current();
+            let given =
+                request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
+            let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
+            (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
+        },
+    )
+}
+
+/// A service without users lets profiles read, and only holders of the secret write.
+fn lacking_secret(request: &HttpRequest, site: &Site) -> Option<&'static str> {
+    if site.has_users || is_public(request.path()) || !site.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
+        return None;
+    }
+    let peer = crate::peer(request).unwrap_or_default();
+    match is_read(request.method()) {
+        true => peer.name.is_none().then_some("this call needs --profile or --secret"),
+        false => (!peer.is_root()).then_some("this call needs the cluster's secret; name its file with --secret"),
+    }
 }
 
 /// Whether a path may be open to clients without credentials.

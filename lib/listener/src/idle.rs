@@ -31,7 +31,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::Limits;
-use crate::tls::{self, Peer, Socket};
+use crate::Peer;
+use crate::tls::{self, Socket};
 
 /// How often the connections are checked, and how exact their limits are.
 const TICK: Duration = Duration::from_secs(1);

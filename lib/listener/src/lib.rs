@@ -16,6 +16,7 @@ mod http2;
 mod idle;
 mod io_cause;
 mod outgoing;
+mod peer;
 mod private;
 mod stream;
 mod tls;
@@ -48,10 +49,11 @@ use idle::{IdleMonitor, Progress, Watched};
 pub use io_cause::IoCause;
 use muster_common::tls::Renewing;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
+pub use peer::Peer;
 pub use private::{make_new_files_private, warn_unless_private};
 use socket2::{SockRef, TcpKeepalive};
 use stream::WatchedStream;
-pub use tls::{Peer, Tls, TlsFlags};
+pub use tls::{Tls, TlsFlags};
 use tokio::net::TcpStream;
 
 /// 256 KiB of an answer wait in the kernel for each client that does not read; the kernel may use twice as much. Its
@@ -182,9 +184,17 @@ where
                             opened = Box::pin(open(&worker.site, stream, &watched, worker.limits.head)) => opened?,
                             () = stopping.notified() => return Ok(()),
                         };
-                        match is_http2 {
-                            true => Ok(Box::pin(worker.http2(stream, stopping.notified())).await?),
-                            false => http1(http, stream).await,
+                        let peer = Rc::clone(&stream.peer);
+                        let serving = async {
+                            match is_http2 {
+                                true => Ok(Box::pin(worker.http2(stream, stopping.notified())).await?),
+                                false => http1(http, stream).await,
+                            }
+                        };
+                        tokio::select! {
+                            biased;
+                            () = tls::revoked(worker.site.tls.as_ref(), &peer) => Ok(()),
+                            served = serving => served,
                         }
                     }
                 }))
@@ -202,7 +212,7 @@ fn app(
 ) -> impl ServiceFactory<Request, Config = (), Response = ServiceResponse, Error = actix_web::Error, InitError = ()> {
     let app = App::new().configure(routes).wrap_fn(move |request, app| {
         let site = Rc::clone(&site);
-        let answer = match guard.refusal(request.request(), site.token.as_deref()) {
+        let answer = match guard.refusal(request.request(), &site) {
             None => {
                 if !site.has_users
                     && !guard::is_public(request.path())

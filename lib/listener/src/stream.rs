@@ -7,9 +7,10 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use crate::Peer;
 use crate::authority::Renamer;
 use crate::idle::Progress;
-use crate::tls::{Peer, Socket};
+use crate::tls::Socket;
 
 /// The stream that actix or h2 reads and writes.
 #[derive(Debug)]

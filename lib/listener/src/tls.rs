@@ -8,17 +8,21 @@
 //! A client without TLS, or without the certificate that the server asks for, may still connect. It gets answers to
 //! health checks, and a clear error for everything else.
 
-use std::cell::Cell;
+use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use muster_common::rare::RareWarning;
 use muster_common::tls::{self, FileError, Renewing};
-use rustls::ServerConfig;
+use muster_secret::{Authority, SecretFile, Secrets};
+use parking_lot::Mutex;
 use rustls::server::WebPkiClientVerifier;
-use rustls::sign::SingleCertAndKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -26,13 +30,33 @@ use tokio_util::either::Either;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
+use crate::Peer;
+
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
+/// A server with a secret signs a new certificate after this time.
+const RENEWAL: Duration = Duration::from_secs(24 * 3_600);
+/// It keeps the certificates for this many of its addresses.
+const MAX_ADDRESSES: usize = 64;
+/// How often a connection checks that the secret of its certificate is still valid.
+const REVOCATION_CHECK: Duration = Duration::from_secs(2);
+
+static REFUSED_HANDSHAKE: RareWarning = RareWarning::new(module_path!());
 
 /// The flags of TLS.
 #[derive(Args, Debug, Clone, Default, PartialEq, Eq)]
 #[group(skip)]
 pub struct TlsFlags {
+    /// The cluster's secret, from `muster secret new`. With it, all traffic is encrypted, and every client needs
+    /// credentials. A changed file takes effect without a restart. None by default: the server is open.
+    #[arg(long, env = "MUSTER_SECRET", value_name = "FILE")]
+    pub secret: Option<PathBuf>,
+
+    /// A further host name or address for the certificate that --secret makes; repeatable. By default, it has the
+    /// server's own names and addresses.
+    #[arg(long, env = "MUSTER_TLS_NAME", value_name = "NAME", value_delimiter = ',', value_parser = server_name)]
+    pub tls_name: Vec<String>,
+
     /// The server's certificate and its chain, in PEM. Clients must then use TLS, except for health checks. A changed
     /// file takes effect without a restart. None by default.
     #[arg(long, env = "MUSTER_TLS_CERT", value_name = "FILE")]
@@ -50,89 +74,193 @@ pub struct TlsFlags {
 /// The TLS of a server. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    config: Arc<Renewing<ServerConfig>>,
+    setup: Arc<Renewing<Setup>>,
+    secret: Option<SecretFile>,
     needs_certificate: bool,
 }
 
-/// The other end of a connection.
-#[derive(Debug, Clone, Default)]
-pub struct Peer {
-    /// Its address.
-    pub address: Option<SocketAddr>,
-    /// The common name in its certificate, which has been verified.
-    pub name: Option<String>,
-    /// Why the client may use only health checks.
-    pub missing_credential: Option<&'static str>,
-    is_trusted: Cell<bool>,
+/// The content of the files.
+struct Setup {
+    identity: ServerIdentity,
+    client_authorities: RootCertStore,
+    /// By the address at which clients arrive, with the time of their making.
+    configs: Mutex<HashMap<IpAddr, (SystemTime, Arc<ServerConfig>)>>,
 }
 
-impl Peer {
-    /// Notes that a request on this connection had all credentials that the server needs. Until then, the connection
-    /// may have only a few calls, and a full server closes it first.
-    pub fn trust(&self) {
-        self.is_trusted.set(true);
-    }
-
-    /// Whether [`Self::trust`] was called.
-    pub fn is_trusted(&self) -> bool {
-        self.is_trusted.get()
-    }
+enum ServerIdentity {
+    Given(Arc<CertifiedKey>),
+    /// The server signs its certificates with the secret, for these names.
+    Signed(Arc<Secrets>, Vec<String>),
 }
 
 /// A connection, with or without TLS.
 pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
+fn server_name(text: &str) -> Result<String, &'static str> {
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { crate::host_name(text) }
+}
+
 impl TlsFlags {
-    /// Reads the files. `None`: the server has no TLS.
+    /// Reads the files. `None`: the server has no TLS. `names` are the host names that other flags give the server.
     ///
     /// # Errors
     /// When a file is missing or cannot be used.
-    pub fn load(&self) -> Result<Option<Tls>, FileError> {
+    pub fn load(&self, names: &[String]) -> Result<Option<Tls>, FileError> {
+        if *self == Self::default() {
+            return Ok(None);
+        }
+        for (flag, path) in [("--tls-key", &self.tls_key), ("--secret", &self.secret)] {
+            path.iter().for_each(|path| crate::warn_unless_private(flag, path));
+        }
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let mut names = [names, &self.tls_name, &[&host, "localhost", "127.0.0.1", "::1"].map(String::from)].concat();
+        names.retain(|name| server_name(name).is_ok());
+        let paths = [&self.secret, &self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
+        let flags = self.clone();
+        let setup = Arc::new(Renewing::new(paths.collect(), move || flags.read(&names))?);
+        let tls = Tls { setup, secret: self.open_secret()?, needs_certificate: self.tls_client_ca.is_some() };
+        if tls.expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
+            log::warn!("the certificate of --tls-cert has expired, so clients will refuse it; replace its file");
+        }
+        Ok(Some(tls))
+    }
+
+    /// The file of `--secret`, if there is one.
+    ///
+    /// # Errors
+    /// When it cannot be used.
+    pub fn open_secret(&self) -> Result<Option<SecretFile>, FileError> {
+        self.secret.as_deref().map(SecretFile::open).transpose()
+    }
+
+    fn read(&self, names: &[String]) -> Result<Setup, FileError> {
+        let secrets = self.open_secret()?.map(|file| file.current());
         // clap would not see flags from the configuration file as present.
-        let (cert, key, ca) = match self.clone() {
-            Self { tls_cert: Some(cert), tls_key: Some(key), tls_client_ca } => (cert, key, tls_client_ca),
-            none if none == Self::default() => return Ok(None),
-            _ => return Err(FileError("TLS needs both --tls-cert and --tls-key".to_owned())),
+        let identity = match (&self.tls_cert, &self.tls_key, &secrets) {
+            (Some(cert), Some(key), _) => ServerIdentity::Given(Arc::new(tls::identity(cert, key)?)),
+            (None, None, Some(secrets)) => ServerIdentity::Signed(secrets.clone(), names.to_vec()),
+            _ => return Err(FileError("TLS needs both --tls-cert and --tls-key, or only --secret".to_owned())),
         };
-        crate::warn_unless_private("--tls-key", &key);
-        let paths = [&cert, &key].into_iter().chain(&ca).cloned().collect();
-        let config = Renewing::new(paths, move || {
-            let clients = match &ca {
-                Some(ca) => WebPkiClientVerifier::builder_with_provider(tls::authorities(ca)?, tls::provider())
-                    .allow_unauthenticated()
-                    .build()
-                    .map_err(|error| FileError::of(ca, error))?,
-                None => WebPkiClientVerifier::no_client_auth(),
-            };
-            let mut config = ServerConfig::builder_with_provider(tls::provider())
-                .with_safe_default_protocol_versions()
-                .map_err(|error| FileError(error.to_string()))?
-                .with_client_cert_verifier(clients)
-                .with_cert_resolver(Arc::new(SingleCertAndKey::from(tls::identity(&cert, &key)?)));
-            // A proxy that offers both may carry gRPC, which needs HTTP/2.
-            config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
-            Ok(config)
-        })?;
-        Ok(Some(Tls { config: Arc::new(config), needs_certificate: self.tls_client_ca.is_some() }))
+        let given = self.tls_client_ca.as_deref().map(tls::authorities).transpose()?;
+        let mut client_authorities = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
+        client_authorities
+            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(Authority::der));
+        Ok(Setup { identity, client_authorities, configs: Mutex::default() })
+    }
+}
+
+impl Tls {
+    /// The cluster's secret, if the server has it.
+    pub fn secret(&self) -> Option<&SecretFile> {
+        self.secret.as_ref()
+    }
+
+    /// Whether a secret demands credentials of every client.
+    pub fn is_secret_enforced(&self) -> bool {
+        self.secret.as_ref().is_some_and(|secret| secret.current().is_enforced())
+    }
+
+    /// Whether clients must use TLS. False while an open cluster is being secured.
+    pub fn is_required(&self) -> bool {
+        self.needs_certificate
+            || self.is_secret_enforced()
+            || matches!(self.setup.current().identity, ServerIdentity::Given(_))
+    }
+
+    /// Whether all clients must show a certificate.
+    pub fn needs_certificate(&self) -> bool {
+        self.needs_certificate
+    }
+
+    /// When the first certificate of `--tls-cert` expires. `None`: the server renews its certificate by itself.
+    pub fn expiry(&self) -> Option<SystemTime> {
+        let ServerIdentity::Given(identity) = &self.setup.current().identity else { return None };
+        let chain = identity.cert.iter().filter_map(|der| Certificate::from_der(der).ok());
+        chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
+    }
+
+    fn has_authority(&self, name: &str) -> bool {
+        self.secret.iter().any(|secret| secret.current().authorities().iter().any(|authority| authority.name() == name))
+    }
+}
+
+impl Setup {
+    fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
+        let mut configs = self.configs.lock();
+        if let Some((made, config)) = configs.get(&address)
+            && made.elapsed().is_ok_and(|age| age < RENEWAL)
+        {
+            return Ok(config.clone());
+        }
+        if configs.len() == MAX_ADDRESSES {
+            configs.clear();
+        }
+        let config = Arc::new(self.make_config(address).map_err(io::Error::other)?);
+        configs.insert(address, (SystemTime::now(), config.clone()));
+        Ok(config)
+    }
+
+    fn make_config(&self, address: IpAddr) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
+        let identity = match &self.identity {
+            ServerIdentity::Given(identity) => identity.clone(),
+            ServerIdentity::Signed(secrets, names) => {
+                let names = [&names[..], &[address.to_string()]].concat();
+                Arc::new(secrets.in_use().issue_to_server(&names)?.into_identity()?)
+            }
+        };
+        let clients = match self.client_authorities.clone() {
+            none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
+            some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
+                .allow_unauthenticated()
+                .build()?,
+        };
+        let mut config = ServerConfig::builder_with_provider(tls::provider())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(clients)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+        // A proxy that offers both may carry gRPC, which needs HTTP/2.
+        config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+        Ok(config)
     }
 }
 
 /// Makes the handshake if the client begins one.
 pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
-    let plain = Peer { address: stream.peer_addr().ok(), ..Peer::default() };
-    let Some(tls) = tls else { return Ok((Either::Left(stream), plain)) };
+    let mut peer = Peer::new(stream.peer_addr().ok());
+    let Some(tls) = tls else { return Ok((Either::Left(stream), peer)) };
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE] {
-        let missing_credential = Some("this server needs TLS; use https://");
-        return Ok((Either::Left(stream), Peer { missing_credential, ..plain }));
+        peer.missing_credential = tls.is_required().then_some("this server needs TLS; use https://");
+        return Ok((Either::Left(stream), peer));
     }
-    let stream = TlsAcceptor::from(tls.config.current()).accept(stream).await?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let missing_credential =
-        (tls.needs_certificate && certificate.is_none()).then_some("this server needs a client certificate");
-    let peer = Peer { name: certificate.and_then(|certificate| common_name(certificate)), missing_credential, ..plain };
+    let client = stream.peer_addr()?.ip();
+    let config = tls.setup.current().config(stream.local_addr()?.ip().to_canonical())?;
+    let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
+        if error.kind() == io::ErrorKind::InvalidData {
+            REFUSED_HANDSHAKE
+                .log(format!("no TLS with the client at {client}: {}", tls::explained(&error.to_string())));
+        }
+    })?;
+    match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+        Some(certificate) => peer.read_certificate(certificate),
+        None => peer.missing_credential = tls.needs_certificate.then_some("this server needs a client certificate"),
+    }
     Ok((Either::Right(Box::new(stream)), peer))
+}
+
+/// Waits until a rotation has removed the secret that signed a client's certificate.
+pub(crate) async fn revoked(tls: Option<&Tls>, peer: &Peer) {
+    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(Authority::PREFIX));
+    let Some((tls, issuer)) = tls.filter(|tls| tls.secret.is_some()).zip(issuer) else {
+        return std::future::pending().await;
+    };
+    loop {
+        tokio::time::sleep(REVOCATION_CHECK).await;
+        if !tls.has_authority(issuer) {
+            return;
+        }
+    }
 }
 
 /// The TCP stream below a connection.
@@ -141,9 +269,4 @@ pub(crate) fn tcp(socket: &Socket) -> &TcpStream {
         Either::Left(stream) => stream,
         Either::Right(stream) => stream.get_ref().0,
     }
-}
-
-fn common_name(certificate: &[u8]) -> Option<String> {
-    let name = Certificate::from_der(certificate).ok()?.tbs_certificate().subject().common_name().ok()??;
-    Some(name.value().into_owned())
 }

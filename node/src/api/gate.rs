@@ -18,19 +18,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::users::{Access, Space};
-use muster_listener::{Peer, Remote};
+use muster_common::rare::RareWarning;
+use muster_listener::{Peer, Remote, Tls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::guesses::Guesses;
 use super::login::{self, Login, Logins};
 use crate::model::access::Needs;
-use crate::model::users::{Permission, UserChange, Users};
-use crate::model::{AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rights, WriteError};
+use crate::model::keys::Span;
+use crate::model::users::{Permission, UserChange, UserError, Users};
+use crate::model::{
+    AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
+};
 use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 
 /// How long a login waits for the latest users. Without a leader, it then uses those that this node has.
 const CATCH_UP: Duration = Duration::from_millis(250);
+/// 64 KiB for the request of a user without any permission.
+const MAX_POWERLESS_REQUEST: usize = 64 << 10;
+
+static FAILED_LOGIN: RareWarning = RareWarning::new(module_path!());
 
 /// The client of a request.
 #[derive(Debug, Clone, Default)]
@@ -59,6 +68,8 @@ pub(super) enum Denial {
     Invalid(&'static str),
     #[error("too many logins are pending; retry a little later")]
     Overloaded,
+    #[error("this address has tried too many passwords for this user; retry in a minute")]
+    TooManyGuesses,
     #[error(transparent)]
     Read(#[from] ReadError),
 }
@@ -69,10 +80,17 @@ pub(super) struct Gate {
     keyspace: Arc<Keyspace>,
     users: watch::Receiver<Arc<Users>>,
     pub(super) logins: Logins,
+    guesses: Guesses,
     failures: AtomicU64,
+    pub(super) tls: Option<Tls>,
 }
 
 impl Caller {
+    /// A client without credentials.
+    pub(super) fn anonymous(address: Remote) -> Self {
+        Self { address, ..Self::default() }
+    }
+
     /// The name of the user.
     pub(super) fn name(&self) -> Option<&str> {
         self.author.name()
@@ -89,6 +107,9 @@ impl Caller {
             AccessError::UnknownCertificate => {
                 let name = self.name().unwrap_or_default();
                 Denial::Forbidden(format!("the certificate's common name {name:?} is not a user"))
+            }
+            AccessError::Unproven if self.login.is_none() && self.name().is_some() => {
+                Denial::Forbidden("this profile was revoked; `muster user profile` makes a new one".to_owned())
             }
             error => error.into(),
         })
@@ -138,8 +159,15 @@ impl Display for Caller {
 }
 
 impl Gate {
-    pub(super) fn new(keyspace: Arc<Keyspace>) -> Self {
-        Self { users: keyspace.users(), keyspace, logins: Logins::new(), failures: AtomicU64::new(0) }
+    pub(super) fn new(keyspace: Arc<Keyspace>, tls: Option<Tls>) -> Self {
+        Self {
+            users: keyspace.users(),
+            keyspace,
+            logins: Logins::new(),
+            guesses: Guesses::default(),
+            failures: AtomicU64::new(0),
+            tls,
+        }
     }
 
     pub(super) fn users(&self) -> Arc<Users> {
@@ -151,6 +179,32 @@ impl Gate {
         self.users.borrow().enabled
     }
 
+    /// Whether this node has `--secret`.
+    pub(super) fn has_secret(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.secret().is_some())
+    }
+
+    /// Whether the secret demands users, but this node's data does not have that setting yet.
+    pub(super) fn awaits_users(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| !self.is_enabled() && tls.is_secret_enforced())
+    }
+
+    /// Until then, lets only holders of the secret in. Call it before any other check.
+    pub(super) fn allow_peer(&self, peer: Option<&Peer>) -> Result<(), Denial> {
+        if self.awaits_users() && !peer.is_some_and(Peer::is_root) {
+            return Err(ReadError::NotReady("this node has yet to get the users; ask again".to_owned()).into());
+        }
+        Ok(())
+    }
+
+    /// Lowers the limit of a request for a user who may use no key. Parsing takes many times a request's size.
+    pub(super) fn request_limit(&self, caller: &Caller, limit: usize) -> usize {
+        let users = self.users.borrow();
+        let Ok(Rights::OfUser(name)) = caller.rights(&users) else { return limit };
+        let may = |access| users.granted(name, access, Space::Kv).next().is_some();
+        if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_POWERLESS_REQUEST) }
+    }
+
     /// The number of wrong passwords and invalid tokens.
     pub(super) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
@@ -160,10 +214,18 @@ impl Gate {
     pub(super) async fn identify(&self, credentials: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
         let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_enabled()) else {
-            let author = peer.and_then(|peer| peer.name.clone()).map_or(Author::Anonymous, Author::Certificate);
+            let author = peer.map_or(Author::Anonymous, certified);
+            // A new profile may be ahead of this node's users.
+            if matches!(author, Author::Login { .. }) && author.rights(&self.users()).is_err() {
+                let _permit = self.logins.admit(address)?;
+                Box::pin(self.catch_up()).await;
+            }
             return Ok(Caller { author, login: None, address });
         };
         let login = match self.logins.recall(credentials, &self.users()) {
+            Some(login) if login.has_password && self.guesses.are_used_up(address, &login.name) => {
+                return Err(Denial::TooManyGuesses);
+            }
             Some(login) => Some(login),
             None => Box::pin(self.check(address, credentials)).await?,
         };
@@ -183,8 +245,8 @@ impl Gate {
         }
         let users = self.users();
         // A node without data does not know yet whether the cluster has users.
-        let is_open = !users.enabled && self.keyspace.has_data().is_ok();
-        let has_certificate = peer.name.as_ref().is_some_and(|name| users.users.contains_key(name));
+        let is_open = !users.enabled && self.keyspace.has_data().is_ok() && !self.awaits_users();
+        let has_certificate = peer.is_root() || users.enabled && certified(peer).rights(&users).is_ok();
         let login = |credentials| {
             self.logins.recall(credentials, &users).or_else(|| self.logins.check_token(credentials, &users))
         };
@@ -204,19 +266,33 @@ impl Gate {
             self.catch_up().await;
             login = self.logins.check_token(credentials, &self.users());
         }
-        Ok(self.counted(login))
+        if login.is_none() {
+            self.note_failure(client, "an invalid token");
+        }
+        Ok(login)
     }
 
     /// Checks a password against the latest users. While authentication is off, no password is right.
     pub(super) async fn log_in(&self, client: Remote, name: &str, password: &str) -> Result<Option<Login>, Denial> {
+        if self.guesses.are_used_up(client, name) {
+            return Err(Denial::TooManyGuesses);
+        }
         // A password that the node remembers needs no place, so any number of clients may log in with it at once.
         let is_known = self.logins.recall_password(name, password, &self.users()).is_some();
+        if !is_known {
+            self.guesses.note(client, name, password, self.users().users.contains_key(name));
+        }
         let _permit = if is_known { None } else { Some(self.logins.admit(client)?) };
         self.catch_up().await;
         if !self.is_enabled() {
             return Ok(None);
         }
-        Ok(self.counted(self.logins.check_password(client, name, password, &self.users()).await?))
+        let login = self.logins.check_password(client, name, password, &self.users()).await?;
+        match login {
+            Some(_) => self.guesses.forgive(client, name, password),
+            None => self.note_failure(client, &format!("a wrong password for {:?}", format!("{name:.64}"))),
+        }
+        Ok(login)
     }
 
     /// A user may have been added through another node a moment ago.
@@ -224,11 +300,9 @@ impl Gate {
         let _: Result<_, _> = self.keyspace.linearize(Instant::now() + CATCH_UP).await;
     }
 
-    fn counted(&self, login: Option<Login>) -> Option<Login> {
-        if login.is_none() {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-        }
-        login
+    fn note_failure(&self, client: Remote, what: &str) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        FAILED_LOGIN.log(format_args!("audit: {} sent {what}", Caller::anonymous(client)));
     }
 
     /// Allows a call.
@@ -324,8 +398,20 @@ impl Gate {
         changes: Vec<UserChange>,
         timeout: Duration,
     ) -> Result<(), WriteError> {
+        if changes.contains(&UserChange::Enable(false)) && self.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
+            return Err(WriteError::Rejected(Rejection::Users(UserError::RequiredBySecret)));
+        }
         let what = changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to ");
         caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, &caller.author, timeout)).await
+    }
+}
+
+/// The author that the certificate of a connection names.
+fn certified(peer: &Peer) -> Author {
+    match (peer.name.clone(), peer.generation) {
+        (None, _) => Author::Anonymous,
+        (Some(name), None) => Author::Certificate(name),
+        (Some(name), Some(fingerprint)) => Author::Login { name, fingerprint },
     }
 }
 
@@ -333,7 +419,10 @@ fn needs_root(name: &str) -> Denial {
     Denial::Forbidden(format!("this call needs the role `root`, which {name:?} does not have"))
 }
 
-fn permitted(users: &Users, name: &str, wanted: Permission) -> Result<(), Denial> {
+fn permitted(users: &Users, name: &str, mut wanted: Permission) -> Result<(), Denial> {
+    if !matches!(wanted.keys, Keys::One(_)) && Span::of(&wanted.keys).is_empty() {
+        wanted.keys = Keys::One(Bytes::copy_from_slice(wanted.keys.start()));
+    }
     if users.allows(name, &wanted) {
         return Ok(());
     }

@@ -22,12 +22,10 @@ use tokio::time::Instant;
 
 use super::gate::Denial;
 use crate::model::Author;
-use crate::model::users::{Users, fingerprint};
+use crate::model::users::{MAX_COST, Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
-/// A hash from a client may have up to 2^14 rounds, which take a second.
-const MAX_COST: u32 = 14;
 /// bcrypt ignores the rest of a longer password.
 const MAX_PASSWORD: usize = 72;
 /// The budget of logins that wait for their check. Beyond it, the node refuses them.

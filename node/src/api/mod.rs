@@ -4,8 +4,10 @@ mod activity;
 mod admission;
 pub(crate) mod etcd;
 mod gate;
+mod guesses;
 pub(crate) mod http;
 mod login;
+mod security;
 mod state;
 
 pub(crate) use state::AppState;

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use muster_listener::Outgoing;
+use muster_listener::{Outgoing, Tls};
 
 use super::activity::Recorder;
 use super::admission::Admission;
@@ -59,7 +59,8 @@ impl AppState {
         self.limits.value_size + (512 << 10)
     }
 
-    pub(crate) fn new(keyspace: Arc<Keyspace>, ring: Arc<Ring>, admin: Arc<Admin>, flags: &Flags) -> Self {
+    pub(crate) fn new(admin: Arc<Admin>, tls: Option<Tls>, flags: &Flags) -> Self {
+        let keyspace = admin.keyspace.clone();
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
         let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };
@@ -70,12 +71,12 @@ impl AppState {
         };
         Self {
             keyspace: keyspace.clone(),
-            ring,
+            ring: admin.ring.clone(),
             admin,
             limits,
             etcd_limits,
-            gate: Gate::new(keyspace),
-            etcd: Etcd::new(flags.tls.tls_cert.is_some()),
+            gate: Gate::new(keyspace, tls.clone()),
+            etcd: Etcd::new(tls.is_some()),
             admission: Admission::new(max_value_size),
             outgoing: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
             events: Outgoing::new(memory::fit(RESPONSE_BUDGET)),

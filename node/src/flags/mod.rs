@@ -203,8 +203,11 @@ pub enum NodeCommand {
     /// The directory must be empty. Start this node on it, and the other nodes with empty directories. Read
     /// docs/operations/backup.md.
     Restore {
-        /// The file from `muster backup` or `etcdctl snapshot save`
+        /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
         file: PathBuf,
+        /// Leave out the ring, because it is too large for one node. `muster import FILE` adds it later
+        #[arg(long)]
+        without_ring: bool,
     },
 }
 
@@ -276,6 +279,9 @@ impl Flags {
             peer,
             ..
         } = self;
+        if self.keys_file.is_some() && self.tls.secret.is_some() {
+            return Some("--secret includes the keys between the nodes; leave out --keys-file".to_owned());
+        }
         if heartbeat.0.is_zero() {
             return Some("--heartbeat 0s would send heartbeats without a pause; the default is 50ms".to_owned());
         }

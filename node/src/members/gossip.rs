@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::address::OwnAddress;
 use super::context::Context;
 use super::roster::{Card, Phase, Roster};
+use crate::members::secret;
 use crate::model::ClusterVersion;
 
 /// The file in the data dir with the last stamp of this node in gossip.
@@ -31,6 +32,9 @@ pub enum GossipError {
     /// The file with the keys cannot be used.
     #[error(transparent)]
     Keys(#[from] muster_cluster::runtime::ReadKeysError),
+    /// The file with the secret cannot be used.
+    #[error(transparent)]
+    Secret(#[from] muster_common::tls::FileError),
     /// The protocol refuses its options.
     #[error(transparent)]
     Protocol(#[from] muster_cluster::runtime::StartError),
@@ -90,7 +94,15 @@ impl Gossip {
             options.keys = file.read()?;
             options.key_store = Some(Box::new(file));
         }
+        let secret = flags.tls.open_secret()?;
+        if let Some(file) = &secret {
+            options.keys = file.current().keyring().clone();
+            options.key_store = Some(Box::new(secret::ReadOnly));
+        }
         let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
+        if let Some(file) = secret {
+            tokio::spawn(secret::follow(file, cluster.clone()));
+        }
         let members = follow(&cluster);
         let (own, published) = watch::channel(own);
         Ok((Self { cluster, members, own, published, place, peer_at, http_at }, incoming))

@@ -7,4 +7,5 @@ pub mod gossip;
 pub mod identity;
 pub mod roster;
 pub(crate) mod route;
+mod secret;
 pub mod set_aside;

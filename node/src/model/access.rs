@@ -27,7 +27,7 @@ pub enum Author {
     Anonymous,
     /// A client with wrong credentials.
     Unproven,
-    /// A client with the password or a token of a user.
+    /// A client with the password, a token or a profile of a user.
     Login {
         /// The user.
         name: String,

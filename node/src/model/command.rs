@@ -113,6 +113,10 @@ pub enum ClusterOperation {
     RaiseVersion(ClusterVersion),
     /// Skips the revisions up to this one, unless the store has reached it.
     SkipTo(u64),
+    /// Notes the leader's time of day for the next revisions, in seconds since 1970. It decides no expiry.
+    NoteTime(u64),
+    /// Suspends `history_keep` and `history_size` for so many milliseconds, counted by the stamps of entries.
+    PauseRetention(u64),
 }
 
 impl Origin {
@@ -179,6 +183,8 @@ enum Encoded<B = Bytes> {
     ChangeUsers(Vec<UserChange>),
     RaiseVersion(ClusterVersion),
     SkipTo(u64),
+    NoteTime(u64),
+    PauseRetention(u64),
 }
 
 impl From<Encoded> for Command {
@@ -203,6 +209,8 @@ impl From<Encoded> for Command {
             Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
             Encoded::RaiseVersion(version) => Self::Cluster(ClusterOperation::RaiseVersion(version)),
             Encoded::SkipTo(revision) => Self::Cluster(ClusterOperation::SkipTo(revision)),
+            Encoded::NoteTime(second) => Self::Cluster(ClusterOperation::NoteTime(second)),
+            Encoded::PauseRetention(ms) => Self::Cluster(ClusterOperation::PauseRetention(ms)),
         }
     }
 }
@@ -237,6 +245,8 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),
             Command::Cluster(ClusterOperation::RaiseVersion(version)) => Self::RaiseVersion(version),
             Command::Cluster(ClusterOperation::SkipTo(revision)) => Self::SkipTo(revision),
+            Command::Cluster(ClusterOperation::NoteTime(second)) => Self::NoteTime(second),
+            Command::Cluster(ClusterOperation::PauseRetention(ms)) => Self::PauseRetention(ms),
         }
     }
 }

@@ -52,6 +52,9 @@ pub enum ReadError {
     /// The revision or the lease does not exist.
     #[error(transparent)]
     Rejected(#[from] Rejection),
+    /// No single revision belongs to a time.
+    #[error(transparent)]
+    Time(#[from] super::times::UnknownTime),
     /// The result does not fit into one answer.
     #[error("{0}")]
     TooLarge(String),

@@ -97,11 +97,11 @@ impl Operation {
             Step::Read(_) => false,
         };
         match self {
-            Self::DeletePrefix(_) | Self::Revoke(_) => true,
+            Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
             Self::Txn(txn) => txn.compares.iter().any(|compare| many(&compare.keys)) || txn.any(&is_long),
             // The old value may be large, and is written again.
             Self::Put(put, _) => put.value.is_none(),
-            Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
+            Self::Delete(..) | Self::Grant { .. } => false,
         }
     }
 }

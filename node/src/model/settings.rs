@@ -14,6 +14,8 @@ pub const REPLACE_AFTER: &str = "replace_after";
 pub const HISTORY_KEEP: &str = "history_keep";
 /// The size beyond which the history drops its oldest revisions earlier.
 pub const HISTORY_SIZE: &str = "history_size";
+/// The stamp until which neither of these two limits applies.
+pub const RETENTION_PAUSED: &str = "retention_paused";
 /// Precedes the id of a node that was removed.
 const REMOVED: &str = "removed/";
 /// Precedes the id of a cluster that this one replaced, in a recovery from one disk.
@@ -71,6 +73,11 @@ pub fn parse_replace_after(text: &str) -> Result<Span, String> {
 /// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.
 pub fn outlives_members(name: &str) -> bool {
     [VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
+}
+
+/// Whether only the disk limits the history at this stamp.
+pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, stamp_ms: u64) -> bool {
+    configuration.get(RETENTION_PAUSED).and_then(|until| until.parse().ok()).is_some_and(|until: u64| stamp_ms < until)
 }
 
 /// The name of the entry for a removed node.

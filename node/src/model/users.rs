@@ -24,6 +24,8 @@ use super::keys::Span;
 const MAX_BYTES: usize = 1 << 20;
 /// The longest name of a user or a role, in bytes.
 const MAX_NAME: usize = 255;
+/// A password's hash may have up to 2^14 rounds of bcrypt, which take a second.
+pub const MAX_COST: u32 = 14;
 
 /// All users and roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +122,8 @@ pub enum UserError {
     RootMustStay,
     #[error("users and roles may take 1 MiB together")]
     TooMany,
+    #[error("a cluster with --secret always needs a user")]
+    RequiredBySecret,
 }
 
 impl Users {
@@ -250,6 +254,11 @@ impl Secrets {
         }
         Self { hash, signer }
     }
+}
+
+/// Whether the check of a password against this hash would hold up all other logins.
+pub fn is_too_costly(hash: &str) -> bool {
+    hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() > MAX_COST)
 }
 
 /// Identifies a [`Secrets::signer`]. It differs after a new password, and for a new user with an old name.

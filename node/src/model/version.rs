@@ -5,6 +5,7 @@
 //! version 1   the rules of release 3.4; the first write of this release raises the version
 //! version 2   release 3.6: values of the ring can expire, and contexts can name single versions
 //! version 3   release 3.7: data dirs and snapshots have large values in a value log
+//! version 4   release 3.8: the log has times of day, and nodes send the ring to backups
 //! ```
 //!
 //! - The version is replicated, and never falls.
@@ -28,10 +29,12 @@ impl ClusterVersion {
     pub const V3_6: Self = Self(2);
     /// Release 3.7: data dirs and snapshots have large values in a value log.
     pub const V3_7: Self = Self(3);
+    /// Release 3.8: the log has times of day, and nodes send the ring to backups.
+    pub const V3_8: Self = Self(4);
     /// The version that every peer must know. This release cannot write the entries of an older one.
     pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
-    pub const NEWEST: Self = Self::V3_7;
+    pub const NEWEST: Self = Self::V3_8;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

@@ -87,12 +87,15 @@ struct Context {
     calls: Calls,
     progress: watch::Receiver<Progress>,
     stamps: Mutex<Stamps>,
+    /// The term and the second of the last time of day that this node has committed.
+    noted_time: Mutex<(u64, u64)>,
 }
 
 impl Proposer {
     pub(super) fn start(view: Arc<ClusterView>, calls: Calls, progress: watch::Receiver<Progress>) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
-        let context = Arc::new(Context { view, calls, progress, stamps: Mutex::default() });
+        let context =
+            Arc::new(Context { view, calls, progress, stamps: Mutex::default(), noted_time: Mutex::default() });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
         tokio::spawn(run(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
@@ -315,9 +318,19 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
     }
     let applied = context.progress.borrow().stamp_ms;
     let upgrades = prepend_upgrades(context, &mut writes)?;
-    let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, world::wall_clock());
+    let time = world::wall_clock();
+    let notes_time = *context.noted_time.lock() != (term, time.as_secs()) && view.version() >= ClusterVersion::V3_8;
+    if notes_time {
+        writes.insert(upgrades, ClusterOperation::NoteTime(time.as_secs()).into());
+    }
+    let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, time);
     match view.raft.client_write(Batch::new(stamp_ms, writes)).await {
-        Ok(response) => Ok(response.data.outcomes.into_iter().skip(upgrades).collect()),
+        Ok(response) => {
+            if notes_time {
+                *context.noted_time.lock() = (term, time.as_secs());
+            }
+            Ok(response.data.outcomes.into_iter().skip(upgrades + usize::from(notes_time)).collect())
+        }
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
         }

@@ -2,7 +2,6 @@
 //! replication knows, and passes changes to the leader.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::{swim, world};
 use muster_ring_core::plan::{self, Needed};
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -26,7 +25,6 @@ use crate::service::backup;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
-use crate::storage::state::Reader;
 use crate::storage::{DiskSpace, Storage, StorageStatus};
 
 /// How often this node checks whether it knows the new leader.
@@ -182,7 +180,7 @@ impl Admin {
         }
     }
 
-    /// The state of this node.
+    /// The state of this node, without the part about its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
         let roster = self.roster.borrow().clone();
@@ -233,6 +231,7 @@ impl Admin {
             voter_failures_tolerated: self.view.failures_tolerated().try_into().ok(),
             disk: self.disk(),
             network: self.links(&roster),
+            security: None,
         }
     }
 
@@ -327,6 +326,7 @@ impl Admin {
     /// Begins a backup that includes every earlier write. Returns its revision and its bytes.
     pub(crate) async fn backup(
         &self,
+        with_ring: bool,
         timeout: Duration,
     ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
         let turn = self.backups.clone().try_acquire_owned();
@@ -335,21 +335,23 @@ impl Admin {
         let deadline = Instant::now() + timeout;
         self.keyspace.wait_for_history(deadline).await?;
         self.keyspace.linearize(deadline).await?;
+        let ring = if with_ring { Some(self.ring.scan().await.map_err(backup::ring_error)?) } else { None };
         let state = self.storage.state().clone();
+        let reader = world::spawn_blocking(move || state.reader()).await;
+        let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
+        let revision = reader.revision();
         let cluster = self.view.cluster_id();
-        let (begin, begun) = oneshot::channel();
-        // One piece waits, so the thread reads the disk as fast as the client reads.
+        // One piece waits, so the node reads as fast as the client does.
         let (pieces, mut written) = mpsc::channel(1);
-        world::spawn_blocking(move || {
-            let reader = state.reader();
+        tokio::spawn(async move {
             let _turn = turn;
-            let _: Result<_, _> = begin.send(reader.as_ref().map(Reader::revision).map_err(Clone::clone));
-            let send = |piece| pieces.blocking_send(Ok(piece)).map_or(Break(()), Continue);
-            if let Err(error) = reader.and_then(|reader| backup::write(&reader, cluster, send)) {
-                let _: Result<_, _> = pieces.blocking_send(Err(error));
+            if let Err(error) = backup::write(reader, ring, cluster, pieces.clone()).await
+                && !pieces.is_closed()
+            {
+                log::warn!("a backup has failed: {error}");
+                let _: Result<_, _> = pieces.send(Err(error)).await;
             }
         });
-        let revision = begun.await.map_err(|_| ReadError::Storage("a backup has panicked".to_owned()))??;
         Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
     }
 

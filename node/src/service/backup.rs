@@ -1,35 +1,33 @@
-//! Backups of the log keyspace: its keys at one revision, with the leases, the users and the settings.
+//! Writes and reads backups, in [their format](muster_api::backup).
 //!
-//! ```text
-//! "MUSTRBAK", u16 format version
-//! the head, then each item     u32 length, postcard
-//! zeros                        up to a multiple of 512 bytes, which `etcdctl snapshot save` expects
-//! SHA-256 of all that
-//! ```
-//!
-//! The format does not depend on the engine, so every later release can read it. A backup has neither the history nor
-//! the keys of the ring.
+//! A backup has `/kv` at one revision, with the leases, the users and the settings, but without the history. The ring
+//! has no common instant: each of its keys is at least as new as the start of the backup.
 
 use std::io::{self, Read};
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
+use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summary, read_frame};
 use muster_cluster::world;
+use muster_common::checksum::BLOCK;
+use muster_ring_core::record::milliseconds;
+use muster_ring_core::{Record, Version};
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use crate::model::ReadError;
 use crate::model::backup::Item;
+use crate::service::ring::{RingError, RingScan, clock};
 use crate::storage::state::Reader;
 
-pub(crate) const MAGIC: &[u8; 8] = b"MUSTRBAK";
-pub(crate) const VERSION: u16 = 1;
 /// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
 const PIECE: usize = 256 << 10;
-/// 32 MiB: twice the largest value.
-const MAX_ITEM: usize = 32 << 20;
+
+/// Where the pieces of a backup go.
+pub(crate) type Pieces = mpsc::Sender<Result<Bytes, ReadError>>;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,71 +39,125 @@ pub(crate) struct BackupHeader {
     pub(crate) made: u64,
 }
 
-/// Writes a backup in pieces, until `send` breaks. Blocks.
-pub(crate) fn write(
-    reader: &Reader,
+/// A backup under way.
+struct BackupWriter {
+    pending: Vec<u8>,
+    sum: Context,
+    summary: Summary,
+    pieces: Pieces,
+}
+
+/// Writes a backup. Without `ring`, the backup says that it lacks the ring. Fails with [`ReadError::Interrupted`] if the
+/// client has gone.
+pub(crate) async fn write(
+    reader: Reader,
+    ring: Option<RingScan>,
     cluster: Option<Uuid>,
-    mut send: impl FnMut(Bytes) -> ControlFlow<()>,
+    pieces: Pieces,
 ) -> Result<(), ReadError> {
-    let mut pending = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
-    let mut sum = Context::new(&SHA256);
-    let mut sent = 0;
-    append(&BackupHeader { cluster, revision: reader.revision(), made: world::wall_clock().as_secs() }, &mut pending)?;
-    let mut send_all = |bytes: Vec<u8>| {
-        let bytes = Bytes::from(bytes);
-        bytes.chunks(PIECE).try_for_each(|piece| send(bytes.slice_ref(piece)))
-    };
-    let mut appended = Ok(());
-    reader.export(|item| {
-        appended = append(&item, &mut pending);
-        if appended.is_err() {
-            return Break(());
+    let revision = reader.revision();
+    let made = world::wall_clock().as_secs();
+    let mut pending = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
+    append(&BackupHeader { cluster, revision, made }, &mut pending)?;
+    let summary = Summary { cluster, made, revision, ..Summary::default() };
+    let mut writer = BackupWriter { pending, sum: Context::new(&SHA256), summary, pieces };
+    let with_kv = world::spawn_blocking(move || writer.add_kv(&reader).map(|()| writer));
+    let mut writer = with_kv.await.map_err(|error| ReadError::Storage(error.to_string()))??;
+    if let Some(scan) = ring {
+        writer.summary.ring_keys = Some(writer.add_ring(scan).await?);
+    }
+    writer.finish().await
+}
+
+/// The error of a backup whose ring cannot be read.
+pub(crate) fn ring_error(error: RingError) -> ReadError {
+    ReadError::NotReady(format!("the backup would lack keys of the ring: {error}; `--without-ring` saves only /kv"))
+}
+
+impl BackupWriter {
+    /// Blocks.
+    fn add_kv(&mut self, reader: &Reader) -> Result<(), ReadError> {
+        let mut added = Ok(());
+        reader.export(|item| {
+            added = self.add_item(&item);
+            if added.is_ok() { Continue(()) } else { Break(()) }
+        })?;
+        added.and_then(|()| self.add_item(&Item::End))
+    }
+
+    fn add_item(&mut self, item: &Item) -> Result<(), ReadError> {
+        match item {
+            Item::Key(..) => self.summary.keys += 1,
+            Item::Lease { .. } => self.summary.leases += 1,
+            Item::Users(users) => self.summary.users = users.users.len() as u64,
+            Item::Setting(..) | Item::End => {}
         }
-        if pending.len() < PIECE {
-            return Continue(());
+        append(item, &mut self.pending)?;
+        for piece in self.take_whole_pieces() {
+            self.pieces.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
         }
+        Ok(())
+    }
+
+    /// Returns the number of keys.
+    async fn add_ring(&mut self, mut scan: RingScan) -> Result<u64, ReadError> {
+        let mut keys = 0;
+        while let Some(page) = scan.next_page().await.map_err(ring_error)? {
+            for record in page.into_iter().filter_map(|(key, record)| ring_record(key, record)) {
+                append(&Some(record), &mut self.pending)?;
+                keys += 1;
+            }
+            for piece in self.take_whole_pieces() {
+                self.pieces.send(Ok(piece)).await.map_err(|_| ReadError::Interrupted)?;
+            }
+        }
+        Ok(keys)
+    }
+
+    fn take_whole_pieces(&mut self) -> Vec<Bytes> {
+        let whole = self.pending.drain(..self.pending.len() / PIECE * PIECE);
+        self.sum.update(whole.as_slice());
+        whole.as_slice().chunks(PIECE).map(Bytes::copy_from_slice).collect()
+    }
+
+    async fn finish(self) -> Result<(), ReadError> {
+        let Self { mut pending, mut sum, summary, pieces } = self;
+        append(&None::<RingRecord>, &mut pending)?;
+        pending.resize(pending.len().next_multiple_of(BLOCK), 0);
+        pending.extend(format!("{:BLOCK$}", serde_json::json!(summary).to_string()).bytes());
         sum.update(&pending);
-        sent += pending.len();
-        send_all(std::mem::take(&mut pending))
-    })?;
-    appended?;
-    append(&Item::End, &mut pending)?;
-    pending.resize((sent + pending.len()).next_multiple_of(512) - sent, 0);
-    sum.update(&pending);
-    pending.extend_from_slice(sum.finish().as_ref());
-    let _ = send_all(pending);
-    Ok(())
+        pending.extend_from_slice(sum.finish().as_ref());
+        pieces.send(Ok(pending.into())).await.map_err(|_| ReadError::Interrupted)
+    }
+}
+
+/// `None`: the key has no value left. A delete beside a value stays, because it may hide that value.
+fn ring_record(key: Bytes, mut record: Record) -> Option<RingRecord> {
+    record.expire(clock());
+    let sibling = |Version { value, metadata, .. }| RingSibling {
+        value,
+        content_type: metadata.content_type,
+        expires_ms: metadata.expires.map(milliseconds),
+    };
+    let siblings = record.versions().iter().rev().cloned().map(sibling).collect();
+    (!record.is_deleted()).then_some(RingRecord { key, siblings })
 }
 
 pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
     let failed = |why: String| ReadError::Storage(format!("an item of the backup cannot be encoded: {why}"));
     let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
-    if bytes.len() > MAX_ITEM {
-        return Err(failed(format!("it has {} bytes, and a restore reads at most {MAX_ITEM}", bytes.len())));
+    if bytes.len() > MAX_FRAME {
+        return Err(failed(format!("it has {} bytes, and a restore reads at most {MAX_FRAME}", bytes.len())));
     }
     into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     into.extend_from_slice(&bytes);
     Ok(())
 }
 
-/// Reads the beginning of a backup. `None`: the file is something else.
-pub(crate) fn read_head(file: &mut impl Read) -> io::Result<Option<BackupHeader>> {
-    let mut first = Vec::new();
-    file.take(10).read_to_end(&mut first)?;
-    match first.strip_prefix(MAGIC) {
-        None => Ok(None),
-        Some(version) if version == VERSION.to_le_bytes() => read(file).map(Some),
-        Some(_) => Err(io::Error::other("a newer release has written it; restore it with that release")),
-    }
-}
-
-/// Reads the head or an item.
+/// Reads the head, an item, or an optional record of the ring.
 pub(crate) fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
-    let mut length = [0; 4];
-    file.read_exact(&mut length)?;
-    let mut bytes = Vec::new();
-    file.take(u64::from(u32::from_le_bytes(length)).min(MAX_ITEM as u64)).read_to_end(&mut bytes)?;
-    postcard::from_bytes(&bytes).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
+    let frame = read_frame(file)?;
+    postcard::from_bytes(&frame).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
 }
 
 #[cfg(test)]
@@ -121,7 +173,7 @@ mod tests {
         let mut file = Vec::new();
         let not_utf8 = Path::new(OsStr::from_bytes(b"\xff"));
         assert!(append(&not_utf8, &mut file).is_err());
-        assert!(append(&Bytes::from(vec![0; MAX_ITEM]), &mut file).is_err());
+        assert!(append(&Bytes::from(vec![0; MAX_FRAME]), &mut file).is_err());
         assert!(file.is_empty());
     }
 }

@@ -110,6 +110,7 @@ impl From<GossipError> for StartError {
         match error {
             GossipError::Advertise(why) => Self::Flag(why),
             GossipError::Socket(cause) => Self::System(cause),
+            GossipError::Secret(error) => error.into(),
             GossipError::Keys(cause) => Self::Keys(cause),
             GossipError::Protocol(cause) => Self::Gossip(cause),
         }

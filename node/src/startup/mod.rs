@@ -25,6 +25,7 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::KeyFile;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_listener::{IoCause, Site, warn_unless_private};
+use muster_secret::SecretFile;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub use self::error::StartError;
@@ -142,7 +143,7 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     let site = Site {
         names: flags.names(),
         allowed_hosts: flags.allowed_hosts.clone(),
-        tls: flags.tls.load()?,
+        tls: flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?,
         ..Site::default()
     };
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
@@ -180,10 +181,11 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     };
     drop(storage);
     let Parts { id, keyspace, replication, .. } = &parts;
-    let http =
-        http.serve(site, AppState::new(parts.keyspace.clone(), parts.ring.ring.clone(), parts.admin.clone(), flags))?;
-    if !keyspace.users().borrow().enabled && flags.tls.tls_client_ca.is_none() && !http_at.ip().is_loopback() {
-        warn!("this node knows no users: every host that reaches {http_at} can read and write all data (muster user)");
+    let needs_credentials = site.tls.as_ref().is_some_and(|tls| tls.needs_certificate() || tls.is_secret_enforced());
+    let app = AppState::new(parts.admin.clone(), site.tls.clone(), flags);
+    let http = http.serve(site, app)?;
+    if !keyspace.users().borrow().enabled && !needs_credentials && !http_at.ip().is_loopback() {
+        warn!("this node knows no users: every host that reaches {http_at} can read and write all data (see --secret)");
     }
     if keys.is_open() && !peer_at.ip().is_loopback() {
         warn!("there are no keys: every host that reaches {peer_at} can read and write all data");
@@ -235,8 +237,11 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     if was_asked { end.map(|_| End::Stopped) } else { end }
 }
 
-/// The keys of `--keys-file`.
+/// The keys of `--secret` or `--keys-file`.
 fn keys(flags: &Flags) -> Result<Keyring, StartError> {
+    if let Some(secret) = flags.tls.open_secret()? {
+        return Ok(secret.current().keyring().clone());
+    }
     let Some(path) = &flags.keys_file else { return Ok(Keyring::default()) };
     warn_unless_private("--keys-file", path);
     Ok(KeyFile::new(path).read()?)
@@ -274,7 +279,8 @@ fn discover(
     let registration = data.registration(flags, http_at, peer_at);
     let credentials = Credentials {
         ca: flags.registry_ca.clone(),
-        identity: flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()),
+        identity: flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()).filter(|_| flags.tls.secret.is_none()),
+        issuer: flags.tls.open_secret()?.map(SecretFile::into_issuer),
         login: None,
         registry_token: flags.registry_token.clone(),
     };

@@ -315,12 +315,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
         let users = Arc::strong_count(&parts.keyspace);
-        let app = AppState::new(
-            parts.keyspace.clone(),
-            parts.ring.ring.clone(),
-            parts.admin.clone(),
-            &flags::try_parse(["muster-node".into()]).unwrap(),
-        );
+        let app = AppState::new(parts.admin.clone(), None, &flags::try_parse(["muster-node".into()]).unwrap());
         let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(Default::default(), app).unwrap();
         assert!(Arc::strong_count(&parts.keyspace) > users);
         http.stop().await;

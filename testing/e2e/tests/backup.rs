@@ -9,7 +9,7 @@ use muster_api::lease::LeaseInfo;
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, program, put, range, revision};
-use muster_e2e::{Cluster, Plan, Process, binaries, eventually};
+use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method};
 
@@ -327,4 +327,78 @@ async fn an_import_names_the_key_whose_value_is_too_large() {
     let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--replace"];
     let said = muster(&args).await.exits(1).err;
     assert!(said.contains("the key huge") && said.contains("--max-value-size"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
+    let mut cluster = Cluster::start(4).await;
+    let client = cluster.client();
+    let ring = client.ring();
+    // Some slots need several pages.
+    let value = |number: usize| vec![number as u8; if number < 100 { 300_000 } else { 10 }];
+    for number in 0..600 {
+        ring.put(format!("k/{number}"), value(number)).await.unwrap();
+    }
+    ring.put("hidden", "value").content_type("text/kept").ttl(Duration::from_secs(3_600)).await.unwrap();
+    ring.delete("hidden").context("none").await.unwrap();
+    ring.delete("k/0").await.unwrap();
+    let load = Load::client(&client, "load", 2);
+    load.more_acks(50, SOON).await;
+    let before = load.so_far();
+
+    // The node cannot finish the backup while this test does not read.
+    let http = muster_e2e::http::builder(&Default::default()).build().unwrap();
+    let download = http.get(cluster.nodes[0].url("/backup")).timeout(2 * SOON).send().await.unwrap();
+    cluster.nodes[1].kill();
+    let backup = download.bytes().await.unwrap();
+    load.stop().await;
+    assert_eq!(muster_reading(&["verify", "-", "-o", "json"], &backup).await.exits(0).json()["ring_keys"], 600);
+    muster_reading(&["verify", "-"], &backup[..backup.len() - 512]).await.exits(1);
+    drop(cluster);
+
+    for is_imported in [false, true] {
+        let mut restored = Plan::new(1).lay();
+        let data = restored.nodes[0].dir().display().to_string();
+        let mut restore = vec!["restore", "-", "--data-dir", &data];
+        restore.extend(is_imported.then_some("--without-ring"));
+        muster_reading(&restore, &backup[..backup.len() - 1]).await.exits(1);
+        muster_reading(&restore, &backup).await.exits(0);
+        restored.registry.start().await;
+        restored.nodes[0].start().await;
+        for _ in 0..2 {
+            let new = restored.add(&[]);
+            restored.nodes[new].start().await;
+        }
+        muster(&["-e", &restored.endpoint(0), "wait", "safe-to-stop"]).await.exits(0);
+        if is_imported {
+            muster_reading(&["-e", &restored.endpoint(0), "import", "-"], &backup).await.exits(0);
+        }
+        let there = restored.everything(0, "load").await;
+        assert!(before.acked().all(|write| there.contains_key(&write.key)));
+        restored.nodes[0].kill();
+        let ring = restored.client().ring();
+        for number in 0..600 {
+            let found = ring.get(format!("k/{number}")).await.unwrap().value;
+            assert!(found == (number > 0).then(|| value(number).into()), "k/{number}");
+        }
+        let [delete, hidden] = &ring.get("hidden").siblings().await.unwrap()[..] else { panic!("two siblings") };
+        assert!(delete.value.is_none() && hidden.ttl.is_some());
+        assert_eq!(hidden.content_type.as_deref(), Some("text/kept"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_backup_fails_while_a_slot_has_no_majority() {
+    let mut cluster = Cluster::start(5).await;
+    cluster.client().ring().put("k", "v").await.unwrap();
+    for node in [3, 4] {
+        cluster.nodes[node].stop().await;
+    }
+    let file = cluster.folder("backup");
+    let backup = ["-e", &cluster.endpoint(0), "--timeout", "3s", "backup", file.to_str().unwrap(), "--without-ring"];
+    let refused = muster(&backup[..6]).await.exits(5).err;
+    assert!(refused.contains("too few live owners") && !file.exists(), "{refused}");
+    assert!(muster(&backup).await.exits(0).out.contains("of the ring: LEFT OUT"));
 }

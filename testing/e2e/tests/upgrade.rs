@@ -131,7 +131,7 @@ async fn add_users(cluster: &mut Cluster, through: usize) {
 
 async fn has_new_version(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 3);
+        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 4);
         eventually("the cluster version is raised", SOON, raised).await;
     }
 }
@@ -143,7 +143,7 @@ async fn serves_grpc_and_backups(cluster: &Cluster, new: usize, other: usize) {
     let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
     let read = cluster.http.get(cluster.nodes[other].url("/kv/grpc")).query("min_revision", revision).ok().await;
     assert_eq!(read.text(), "new");
-    muster(&["-e", &endpoint, "backup", backup.path().join("file").to_str().unwrap()]).await.exits(0);
+    muster(&["-e", &endpoint, "backup", "--without-ring", backup.path().join("file").to_str().unwrap()]).await.exits(0);
 }
 
 fn failed(histories: &[History]) -> Vec<String> {

@@ -1,5 +1,7 @@
 //! Turns the answers into findings, the most important first. Pure: no network, no clock.
 
+mod security;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_client::api::cluster::{Member, MemberState, Role, Status};
@@ -72,6 +74,7 @@ pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.tolerance(evidence);
     report.ring(evidence);
     report.readiness(evidence);
+    report.security(evidence);
     report.versions(evidence);
     report.learners(evidence);
     report.registries(evidence);

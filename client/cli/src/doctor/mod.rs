@@ -7,9 +7,9 @@ mod findings;
 use clap::Args;
 use findings::{Finding, Level, diagnose};
 use futures_util::future::join_all;
-use muster_client::Client;
-use muster_client::http::Registry;
+use muster_client::http::{Credentials, Registry};
 
+use crate::connect::Connect;
 use crate::failure::{Failure, Status as Exit};
 use crate::output::{self, Format, Tone};
 use crate::registry;
@@ -18,7 +18,8 @@ use crate::survey::{self, NodeView, survey};
 /// Find out what is wrong with the cluster and what to do about it
 ///
 /// Asks every node and registry that it can find. It reports a missing leader, nodes that cannot reach each other, slow
-/// or full disks, different versions, different clusters under one name, and how many failures the cluster tolerates.
+/// or full disks, different versions, different clusters under one name, gaps in security, certificates that expire,
+/// and how many failures the cluster tolerates.
 ///
 /// Exits with 0 if all is well, with 1 if something needs attention, and with 5 if no node answers.
 #[derive(Debug, Args)]
@@ -41,17 +42,17 @@ struct Evidence {
 struct RegistryView {
     address: String,
     answer: Result<registry::View, String>,
+    /// Whether it answers a client without credentials.
+    is_open: bool,
 }
 
 impl Doctor {
-    pub(crate) async fn run(
-        self,
-        client: &Client,
-        registries: &[Registry],
-        cluster: &str,
-        format: Format,
-    ) -> Result<(), Failure> {
-        let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster))).await;
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let client = &connect.client()?;
+        let cluster = connect.cluster();
+        let registries = connect.given_registries()?;
+        let anonymous = Credentials { ca: connect.certificates()?.ca, ..Credentials::default() };
+        let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster, &anonymous))).await;
         let registered = registries.iter().filter_map(|view| view.answer.as_ref().ok()).flat_map(|view| &view.nodes);
         let registered: Vec<String> = registered.filter(|_| client.discovers()).map(|node| node.http.clone()).collect();
         if !registered.is_empty() {
@@ -71,9 +72,15 @@ impl Doctor {
     }
 }
 
-async fn ask_registry(registry: &Registry, cluster: &str) -> RegistryView {
+async fn ask_registry(registry: &Registry, cluster: &str, anonymous: &Credentials) -> RegistryView {
     let answer = registry::ask(registry, cluster).await.map_err(|error| survey::reason(&error));
-    RegistryView { address: registry.endpoint().to_owned(), answer }
+    // Without an authority to trust, only a registry without TLS is tried.
+    let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::host_and_port(registry.endpoint()) };
+    let is_open = match Registry::with_credentials(url, anonymous) {
+        Ok(unnamed) => answer.is_ok() && unnamed.clusters().await.is_ok(),
+        Err(_) => false,
+    };
+    RegistryView { address: registry.endpoint().to_owned(), answer, is_open }
 }
 
 fn show(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(), Failure> {

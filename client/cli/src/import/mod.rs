@@ -1,4 +1,4 @@
-//! `muster import`
+//! `muster import`. `file` imports a file, and the rest imports a running etcd:
 //!
 //! ```text
 //! raise the revision ──> copy the keys at one revision ──> apply the events after it ──> compare both stores
@@ -6,6 +6,7 @@
 //!
 //! It uses etcd's API on both sides, because only that API lets it choose the ids of leases.
 
+mod file;
 mod leases;
 mod store;
 mod writes;
@@ -45,17 +46,28 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// The import asks etcd at most every 2 s which leases have ended.
 const LEASE_CHECK: Duration = Duration::from_secs(2);
 
-/// Copy the keys and leases of a running etcd cluster
+/// Write the keys of a file, or copy the keys and leases of a running etcd cluster
 ///
-/// With --follow, it then applies each change until you stop it. To switch over, stop etcd's clients, press ctrl-C, wait
+/// The keys of a file replace keys of the same name. A damaged file is refused before the first write.
+///
+/// With --follow, it applies each change of etcd until you stop it. To switch over, stop etcd's clients, press ctrl-C, wait
 /// for the exit status 0, and start the clients with Muster's addresses. Users are not copied; `muster restore` reads
 /// them from a snapshot file of etcd. See docs/operations/from-etcd.md.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
+  muster import config.jsonl
   muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]
 pub(crate) struct Import {
+    /// A file from `muster export`, or - for standard input. Of a backup, only the ring is imported
+    #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["from_etcd", "follow", "replace"])]
+    file: Option<PathBuf>,
+
+    /// Write the file to the ring, wherever its keys come from
+    #[arg(long, conflicts_with = "from_etcd")]
+    ring: bool,
+
     /// A client URL of etcd; repeatable
-    #[arg(long, value_name = "URL", required = true, value_delimiter = ',')]
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
     from_etcd: Vec<String>,
 
     /// Keep up with etcd until ctrl-C or SIGTERM
@@ -101,10 +113,13 @@ struct Fingerprint {
 
 impl Import {
     pub(crate) async fn run(self, connect: &Connect) -> Result<(), Failure> {
+        if let Some(path) = &self.file {
+            return file::run(&connect.client()?, path, self.ring).await;
+        }
         let login = self.etcd_user.as_deref().map(|user| connect::login(user, "ETCDCTL_PASSWORD")).transpose()?;
         let identity = connect::identity(&self.etcd_cert, &self.etcd_key)?;
         let mut etcd =
-            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, registry_token: None });
+            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, ..Credentials::default() });
         let client = connect.client()?;
         client.members().await?;
         let mut muster = Store::muster(client.endpoints(), connect.credentials()?);

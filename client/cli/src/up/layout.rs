@@ -18,6 +18,7 @@ pub(super) struct Layout {
     /// The cluster's name.
     pub(super) cluster: String,
     pub(super) dir: PathBuf,
+    pub(super) secret: Option<PathBuf>,
     pub(super) registry: ProcessSpec,
     pub(super) nodes: Vec<ProcessSpec>,
 }
@@ -28,6 +29,7 @@ pub(super) struct ProcessSpec {
     pub(super) name: String,
     pub(super) program: PathBuf,
     pub(super) args: Vec<String>,
+    scheme: &'static str,
     pub(super) http: u16,
     /// `None` for the registry.
     pub(super) peer: Option<u16>,
@@ -36,6 +38,11 @@ pub(super) struct ProcessSpec {
 
 impl ProcessSpec {
     pub(super) fn url(&self) -> String {
+        format!("{}://127.0.0.1:{}", self.scheme, self.http)
+    }
+
+    /// Health checks need no TLS.
+    pub(super) fn probe_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.http)
     }
 
@@ -70,6 +77,7 @@ impl Layout {
             name: "registry".to_owned(),
             program: registry_program,
             args: vec!["--http".into(), address(registry_http), "--data-dir".into(), path("registry")],
+            scheme: "http",
             http: registry_http,
             peer: None,
             log: dir.join("registry.log"),
@@ -99,9 +107,25 @@ impl Layout {
             let args = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
             let program = node_program.clone();
             let log = dir.join(format!("{name}.log"));
-            specs.push(ProcessSpec { name, program, args, http, peer: Some(peer), log });
+            specs.push(ProcessSpec { name, program, args, scheme: "http", http, peer: Some(peer), log });
         }
-        Ok(Self { cluster: cluster.to_owned(), dir, registry, nodes: specs })
+        Ok(Self { cluster: cluster.to_owned(), dir, secret: None, registry, nodes: specs })
+    }
+
+    /// Gives all processes the secret in the folder. If there is none, it makes one only if that `is_wanted`.
+    pub(super) fn secure(&mut self, is_wanted: bool) -> Result<(), Failure> {
+        let file = self.dir.join("secret");
+        match (file.exists(), is_wanted) {
+            (false, false) => return Ok(()),
+            (false, true) => crate::secret::create(&file, false)?,
+            (true, _) => {}
+        }
+        for spec in self.nodes.iter_mut().chain([&mut self.registry]) {
+            spec.args.extend(["--secret".to_owned(), file.display().to_string()]);
+            spec.scheme = "https";
+        }
+        self.secret = Some(file);
+        Ok(())
     }
 
     /// All processes, the registry first.

@@ -54,6 +54,10 @@ pub(crate) struct Up {
     /// Port of the registry. 0 chooses a free one
     #[arg(long, value_name = "PORT", env = "MUSTER_REGISTRY_PORT", default_value_t = 8080)]
     registry_port: u16,
+
+    /// Make a secret in DIR, so that clients need TLS and credentials. Later starts keep it
+    #[arg(long, env = "MUSTER_SECURE")]
+    secure: bool,
 }
 
 impl Up {
@@ -68,7 +72,8 @@ impl Up {
                 format!("{what}\nStart all with --nodes {held}, or use another --dir."),
             ));
         }
-        let layout = Layout::plan(&self.dir, nodes, self.base_port, self.registry_port, cluster).await?;
+        let mut layout = Layout::plan(&self.dir, nodes, self.base_port, self.registry_port, cluster).await?;
+        layout.secure(self.secure)?;
         // Listen for signals before the first process starts, so that none is missed.
         let mut stop = Stop::new()?;
         let mut children = Vec::new();
@@ -178,9 +183,15 @@ fn what_next(layout: &Layout, children: &[Child<'_>]) -> String {
     let other = children.get(2).or(children.last()).map_or_else(String::new, |child| child.spec.url());
     let name = layout.cluster.as_str();
     let cluster = if name == "muster" { String::new() } else { format!(" MUSTER_CLUSTER={}", output::quoted(name)) };
+    let (secret, read) = match &layout.secret {
+        Some(file) => {
+            (format!(" MUSTER_SECRET={}", output::quoted(&file.to_string_lossy())), "muster get greeting".to_owned())
+        }
+        None => (String::new(), format!("curl {other}/kv/greeting")),
+    };
     // With the registry's address, the commands work even after any node is killed.
     format!(
-        "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}\n  muster put greeting hello\n  curl {other}/kv/greeting\n  \
+        "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  muster put greeting hello\n  {read}\n  \
          muster status\n  muster leader\n\nand kill the leader to see what happens. Ctrl-C stops the cluster; the data stays in {}.",
         layout.registry.url(),
         layout.dir.display()

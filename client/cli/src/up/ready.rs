@@ -41,9 +41,10 @@ pub(super) async fn wait(
 }
 
 async fn everyone(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
-    let registry = Registry::new(&layout.registry.url())?;
+    let registry = Registry::new(&layout.registry.probe_url())?;
     let nodes = layout.nodes.iter().map(|spec| {
-        let client = Client::builder().endpoint(spec.url()).discovery(false).attempt_timeout(Duration::from_secs(1));
+        let client =
+            Client::builder().endpoint(spec.probe_url()).discovery(false).attempt_timeout(Duration::from_secs(1));
         Ok((spec.name.as_str(), client.build()?))
     });
     let nodes = nodes.collect::<Result<Vec<_>, muster_client::Error>>()?;

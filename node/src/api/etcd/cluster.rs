@@ -149,7 +149,7 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
 
 /// `Snapshot`: a backup, which `muster restore` reads.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let backup = call.caller.audit("make a backup", call.app.admin.backup(call.timeout)).await;
+    let backup = call.caller.audit("make a backup", call.app.admin.backup(true, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // A person reads this text. It may name the limit of backups, which etcd lacks.
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),

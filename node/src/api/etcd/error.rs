@@ -32,7 +32,7 @@ impl From<Denial> for Status {
             Denial::Access(error) => error.into(),
             Denial::Forbidden(_) => Self::DENIED,
             Denial::Invalid(why) => Self::new(Code::InvalidArgument, why),
-            Denial::Overloaded => Self::OVERLOADED,
+            Denial::Overloaded | Denial::TooManyGuesses => Self::OVERLOADED,
             Denial::Read(error) => error.into(),
         }
     }
@@ -70,7 +70,7 @@ impl From<UserError> for Status {
             UserError::PermissionNotGranted => Self::PERMISSION_NOT_GRANTED,
             UserError::NoRootUser => Self::NO_ROOT_USER,
             UserError::NoRootRole => Self::NO_ROOT_ROLE,
-            UserError::NoKeys | UserError::RootMustStay => Self::INVALID_AUTH_CHANGE,
+            UserError::NoKeys | UserError::RootMustStay | UserError::RequiredBySecret => Self::INVALID_AUTH_CHANGE,
             UserError::InvalidName | UserError::TooMany => Self::new(Code::InvalidArgument, error.to_string()),
         }
     }
@@ -97,6 +97,7 @@ impl From<ReadError> for Status {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::Time(why) => Self::new(Code::OutOfRange, why.to_string()),
             ReadError::TooLarge(why) => Self::new(Code::ResourceExhausted, why),
             ReadError::Overloaded | ReadError::Interrupted => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,

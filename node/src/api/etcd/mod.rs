@@ -181,6 +181,9 @@ async fn admit<R>(
     {
         return Err(Status::new(Code::Unauthenticated, missing_credential));
     }
+    if !is_health(method) {
+        app.gate.allow_peer(peer)?;
+    }
     // Health checks need no certificate, so they must not reveal whether a password is right.
     let credentials = credentials.filter(|_| !is_health(method));
     // Before any wait, so that users keep their connections while there is no leader.
@@ -209,7 +212,11 @@ async fn admit<R>(
     let needs_place = is_unauthenticated && method == Method::HealthWatch;
     let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));
     let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
-    let limit = if is_client_streaming(method) { STREAMED_REQUEST } else { app.max_request_size() };
+    let limit = if is_client_streaming(method) {
+        STREAMED_REQUEST
+    } else {
+        app.gate.request_limit(&caller, app.max_request_size())
+    };
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
     // The client chooses how long its request takes to arrive.
     app.gate.allow(&caller, level(method))?;

@@ -24,6 +24,7 @@ const CREATE_REVISION: HeaderName = HeaderName::from_static(muster::CREATE_REVIS
 const KEY_VERSION: HeaderName = HeaderName::from_static(muster::KEY_VERSION);
 const LEASE: HeaderName = HeaderName::from_static(muster::LEASE);
 pub(super) const OLDEST_REVISION: HeaderName = HeaderName::from_static(muster::OLDEST_REVISION);
+pub(super) const READ_REVISION: HeaderName = HeaderName::from_static(muster::READ_REVISION);
 const STALENESS_MS: HeaderName = HeaderName::from_static(muster::STALENESS_MS);
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -110,7 +111,7 @@ pub(super) fn event(key: &Bytes, revision: u64, current: Option<&Versioned>, pre
         Some(found) => (EventKind::Put, item(key, found)),
         None => (EventKind::Delete, Item { key: key.clone().into(), modify_revision: revision, ..Item::default() }),
     };
-    Event { kind, item: now, previous: previous.map(|found| item(key, found)) }
+    Event { kind, item: now, previous: previous.map(|found| item(key, found)), time: None }
 }
 
 /// Sets `Muster-Revision`.

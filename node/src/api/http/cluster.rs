@@ -7,8 +7,8 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::StreamExt;
 #[cfg(test)]
-use muster_api::cluster::{Activity, Config, Leader, Members, State, Status};
-use muster_api::cluster::{ConfigValue, Revision, Transfer};
+use muster_api::cluster::{Activity, Config, Leader, Members, State};
+use muster_api::cluster::{ConfigValue, Revision, Status, Transfer};
 #[cfg(test)]
 use muster_api::health::Check;
 use serde::de::DeserializeOwned;
@@ -19,8 +19,8 @@ use super::error::ApiError;
 use super::openapi::{params, responses::*};
 use super::query::Query;
 use super::{answer, body, caller};
-use crate::api::AppState;
 use crate::api::gate::{Denial, Level};
+use crate::api::{AppState, security};
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const MAX_REVISION: u64 = 1 << 52;
@@ -79,7 +79,7 @@ pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<Http
 ))]
 pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
-    Ok(answer::ok(&app.admin.status()))
+    Ok(answer::ok(&Status { security: Some(security::status(app)), ..app.admin.status() }))
 }
 
 /// Say whether another node may stop.
@@ -185,12 +185,15 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     Ok(answer::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
 }
 
-/// Download a backup of the log keyspace.
+/// Download a backup of both keyspaces.
 ///
 /// If the backup fails after the head of the response, the connection breaks, and the file has no checksum.
 #[cfg_attr(test, utoipa::path(
     get, path = "/backup", tag = "operation", operation_id = "backup",
-    params(params::Timeout),
+    params(
+        ("without_ring" = Option<bool>, Query, description = "Leave out the keys of the ring."),
+        params::Timeout,
+    ),
     responses(
         (status = 200,
             description = "The backup. `Muster-Revision` names its revision. Its last 32 bytes are the SHA-256 of \
@@ -200,7 +203,11 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
 ))]
 pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let caller = caller(request);
-    let begun = app.admin.backup(Query::only_timeout(request)?);
+    let mut query = Query::parse(request.query_string())?;
+    let with_ring = !query.flag("without_ring")?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let begun = app.admin.backup(with_ring, timeout);
     let (revision, pieces) = caller.audit("make a backup", begun).await?;
     app.gate.allow(&caller, Level::Root)?;
     let app = app.clone();

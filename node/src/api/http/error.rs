@@ -218,7 +218,7 @@ impl From<Denial> for ApiError {
             Denial::Access(error) => return Rejection::Denied(error).into(),
             Denial::Forbidden(_) => ErrorCode::Forbidden,
             Denial::Invalid(_) => ErrorCode::BadRequest,
-            Denial::Overloaded => ErrorCode::Overloaded,
+            Denial::Overloaded | Denial::TooManyGuesses => ErrorCode::Overloaded,
             Denial::Read(error) => return error.into(),
         };
         Self::new(code, denial.to_string())
@@ -296,6 +296,7 @@ impl From<ReadError> for ApiError {
         let message = error.to_string();
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::Time(_) => Self::bad_request(message),
             ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
             ReadError::Overloaded | ReadError::Interrupted => Self::new(ErrorCode::Overloaded, message),
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),

@@ -1,4 +1,4 @@
-//! `/kv/{key}`, `/kv`, `/history/{key}` and `/compact`: translates between HTTP and the keyspace.
+//! `/kv/{key}` and `/kv`: translates between HTTP and the keyspace.
 
 use std::time::Duration;
 
@@ -7,10 +7,9 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
-use muster_api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use muster_api::kv::{DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
 use muster_api::session::WriteId;
 use muster_api::users::{Access, Space};
-use muster_api::watch::History;
 use tokio::time::Instant;
 
 use super::condition::{self, OfRead, Verdict};
@@ -23,7 +22,7 @@ use crate::api::AppState;
 use crate::api::admission::WaitPermit;
 use crate::api::gate::Level;
 use crate::model::{
-    Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, Rejection, RetryMark, Versioned, WriteError, Written,
+    Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, RetryMark, Versioned, WriteError, Written,
 };
 
 /// 256: longer than any registered media type with its parameters. It is stored with every value.
@@ -42,7 +41,7 @@ const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
         ("wait" = Option<String>, Query,
             description = "A long poll: wait up to this long (1m at most) until the key differs from \
                 `If-None-Match`. Without that header, wait until it exists."),
-        params::KeyPath, params::Conditions, params::Freshness, params::Timeout, params::Revision,
+        params::KeyPath, params::Conditions, params::Freshness, params::Timeout, params::Revision, params::Time,
     ),
     responses(
         (status = 200,
@@ -50,7 +49,7 @@ const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
             content((inline(Binary) = "application/octet-stream"), ("*/*")),
             headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
                 ("Muster-Leader"), ("X-Content-Type-Options"), ("Content-Security-Policy"), ("Muster-Key-Version"),
-                ("Muster-Lease"))),
+                ("Muster-Lease"), ("Muster-Read-Revision"))),
         (status = 304, description = "`If-None-Match` names the current revision.",
             headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
                 ("Muster-Leader"))),
@@ -61,13 +60,16 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
     let freshness = query.freshness()?;
-    let revision = query.number("revision")?;
+    let (mut revision, time) = query.revision_or_time()?;
     let wait = query.wait("wait")?;
     let timeout = query.timeout()?;
     query.finish()?;
     let conditions = condition::of_read(request.headers())?;
     let allow = || app.gate.allow_keys(&caller(request), Access::Read, Space::Kv, || Keys::One(key.clone().into()));
     allow()?;
+    if let Some(time) = time {
+        revision = Some(Box::pin(app.keyspace.revision_at(time, timeout)).await?);
+    }
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
         (None, Some(wait)) => Box::pin(long_poll(app, request, &key, &conditions, freshness, wait, timeout)).await?,
@@ -84,6 +86,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         (Verdict::NotModified, Some(found)) => with_tags(HttpResponse::NotModified().finish(), found),
         (Verdict::Go, Some(found)) => value(app, request, found)?,
     };
+    if let Some(revision) = revision {
+        response.headers_mut().insert(answer::READ_REVISION, revision.into());
+    }
     answer::quality(response.headers_mut(), &reading);
     Ok(response)
 }
@@ -214,7 +219,7 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
 /// List keys.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/kv", tag = "kv", operation_id = "listKeys",
-    params(params::Freshness, params::Timeout, params::Revision, params::Listing),
+    params(params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing),
     responses(
         (status = 200, body = muster_api::kv::Page,
             description = "One page of keys in byte order, all read at one revision.",
@@ -225,12 +230,13 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
 pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.flag("keys_only")?;
-    let wanted = PageQuery {
+    let (revision, time) = query.revision_or_time()?;
+    let mut wanted = PageQuery {
         keys: Keys::Prefix(query.key("prefix")?.unwrap_or_default().into()),
         start_after: query.key("start_after")?.map(Into::into),
         limit: query.page()?,
         keys_only,
-        revision: query.number("revision")?,
+        revision,
     };
     let freshness = query.freshness()?;
     let timeout = query.timeout()?;
@@ -238,6 +244,9 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     let keys = wanted.keys.clone();
     let allow = || app.gate.allow_read(&caller(request), &keys);
     allow()?;
+    if let Some(time) = time {
+        wanted.revision = Some(app.keyspace.revision_at(time, timeout).await?);
+    }
     // Taken first: a page from before the history began cannot be continued at its revision.
     let history = app.keyspace.history();
     let permit = wait_permit(app, request, freshness)?;
@@ -252,65 +261,6 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
         response.headers_mut().insert(answer::OLDEST_REVISION, history.oldest_revision().into());
     }
     Ok(answer::counted(response, request, &app.outgoing)?)
-}
-
-/// List the changes of a key.
-#[cfg_attr(test, utoipa::path(
-    method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
-    params(
-        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
-        params::KeyPath, params::Freshness, params::Timeout, params::Revision,
-    ),
-    responses(
-        (status = 200, body = History, description = "The changes, newest first."),
-        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
-    ),
-))]
-pub(super) async fn history(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
-    let key: bytes::Bytes = Key::from_path(raw_key)?.into();
-    let mut query = Query::parse(request.query_string())?;
-    let revision = query.number("revision")?;
-    let limit = query.page()?;
-    let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
-    let allow = || app.gate.allow_read(&caller(request), &Keys::One(key.clone()));
-    allow()?;
-    let permit = wait_permit(app, request, freshness)?;
-    let reading = app.keyspace.versions(key.clone(), revision, limit, freshness, timeout).await?;
-    drop(permit);
-    allow()?;
-    let (versions, more) = &reading.data;
-    let events =
-        versions.iter().map(|(revision, found)| answer::event(&key, *revision, found.as_ref(), None)).collect();
-    let next = versions.last().filter(|_| *more).map(|(revision, _)| revision - 1);
-    let mut response = answer::ok(&History { events, next });
-    answer::quality(response.headers_mut(), &reading);
-    Ok(answer::counted(response, request, &app.outgoing)?)
-}
-
-/// Drop the history before a revision.
-#[cfg_attr(test, utoipa::path(
-    post, path = "/compact", tag = "kv", operation_id = "compact",
-    params(params::Timeout),
-    request_body = Compact,
-    responses(
-        (status = 200, body = Compacted, description = "Compacted."),
-        BadRequest, Overloaded, Unavailable, Timeout,
-    ),
-))]
-pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let timeout = Query::only_timeout(request)?;
-    let (Compact { revision }, _share) = body::json(app, request, payload, body::SHORT).await?;
-    let caller = caller(request);
-    let compacted = app.keyspace.compact(revision, &caller.author, timeout);
-    let oldest_revision = match caller.audit(format!("compact the history before revision {revision}"), compacted).await
-    {
-        Ok(()) => revision,
-        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
-        Err(error) => return Err(error.into()),
-    };
-    Ok(answer::ok(&Compacted { oldest_revision }))
 }
 
 /// Sets a read aside that waits for a later revision. It may wait for a minute, and takes no other request's place.
@@ -347,8 +297,11 @@ pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Resu
             return Err(ApiError::bad_request(format!("{header} cannot be combined with a prefix")));
         }
     }
-    let operation = Operation::DeletePrefix(checked_prefix(prefix, all)?);
+    let operation = Operation::DeletePrefix(checked_prefix(prefix.clone(), all)?);
     let Written { revision, existed } = write(app, request, operation, options).await?;
+    if existed > 0 {
+        log::info!("audit: {} deleted the prefix {prefix:?} at revision {revision}; keys: {existed}", caller(request));
+    }
     let mut response = answer::json(StatusCode::OK, &PrefixDeleteAnswer { revision, deleted: existed });
     answer::revision(response.headers_mut(), revision);
     Ok(response)

@@ -117,6 +117,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     page.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
     app.etcd.collect(&mut page);
     page.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
+    if let Some(left) = crate::api::security::status(app).certificate_seconds_left {
+        page.gauge("muster_tls_certificate_seconds_left", "Time until the certificate of --tls-cert expires.", left);
+    }
     page.process();
     app.admin.collect(&mut page).await;
     layout::collect(app, &mut page).await;

@@ -17,6 +17,7 @@ mod error;
 pub(crate) mod fuzz;
 mod gateway;
 mod health;
+mod history;
 mod idempotency;
 mod kv;
 mod layout;
@@ -86,12 +87,23 @@ async fn guarded(
     at: At<'_>,
 ) -> Result<HttpResponse, ApiError> {
     let level = at.route.level(request.method());
+    if level != Level::Anyone {
+        app.gate.allow_peer(muster_listener::peer(request).as_deref())?;
+    }
     if level != Level::Anyone
         && let Some(peer) = muster_listener::peer(request).filter(|peer| !peer.is_trusted())
     {
         app.gate.recognize(request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes), &peer);
     }
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
+    // A cluster with keys probably has users too. With a secret, only root has come this far.
+    if is_uninformed
+        && matches!(at.route, Route::Members | Route::State)
+        && !app.gate.has_secret()
+        && !app.admin.gossip.keys().takes_plain()
+    {
+        app.keyspace.has_data()?;
+    }
     // A put catches up later, in `kv::write`, so that its body counts against the budget while it waits.
     let needs_leader = level != Level::Anyone && !only_reads(request) && !matches!(at.route, Route::Login | Route::Key);
     if matches!(at.route, Route::RingKey | Route::RingKeys) {
@@ -102,7 +114,10 @@ async fn guarded(
         Box::pin(app.keyspace.await_leader_contact(Query::timeout_of(request))).await?;
     }
     // Without users, only the log of changes needs the caller.
-    if level == Level::Root || at.route == Route::Users || (level == Level::User && app.gate.is_enabled()) {
+    if level == Level::Root
+        || at.route == Route::Users
+        || (level == Level::User && (app.gate.is_enabled() || app.gate.has_secret()))
+    {
         Box::pin(authenticate(app, request, level)).await?;
     }
     // actix copies this future several times for each request, so handlers are boxed. The most frequent one is small.
@@ -119,7 +134,7 @@ async fn guarded(
 
 /// The client of a request.
 fn caller(request: &HttpRequest) -> Caller {
-    request.extensions().get().cloned().unwrap_or_default()
+    request.extensions().get().cloned().unwrap_or_else(|| Caller::anonymous(request.head().peer_addr))
 }
 
 /// Drops a wait when its client closes the connection, so that the request gives up its place.

@@ -9,6 +9,7 @@ use muster_api::Key;
 use muster_api::key::{MAX_KEY, MAX_STORED_KEY};
 use muster_api::kv::{DEFAULT_PAGE, MAX_PAGE};
 use muster_api::quantity::Span;
+use muster_api::time::Time;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
@@ -91,6 +92,20 @@ impl<'a> Query<'a> {
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
             Err(_) => Err(bad(name, &text, "write a whole number and ms, s, m or h, such as 200ms or 5s")),
+        }
+    }
+
+    /// Takes `time`.
+    pub(super) fn time(&mut self) -> Result<Option<Time>, ApiError> {
+        let parse = |text: Cow<'_, str>| Time::from_str(&text).map_err(|why| bad("time", &text, &why.to_string()));
+        self.text("time").map(parse).transpose()
+    }
+
+    /// Takes `revision` and `time`, of which a read may have one.
+    pub(super) fn revision_or_time(&mut self) -> Result<(Option<u64>, Option<Time>), ApiError> {
+        match (self.number("revision")?, self.time()?) {
+            (Some(_), Some(_)) => Err(ApiError::bad_request("`time` cannot be combined with `revision`")),
+            either => Ok(either),
         }
     }
 

@@ -14,7 +14,9 @@ use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::LocalBoxFuture;
 
 use super::error::ApiError;
-use super::{cluster, dashboard, gateway, health, kv, layout, lease, metrics, openapi, ring, txn, users, watch};
+use super::{
+    cluster, dashboard, gateway, health, history, kv, layout, lease, metrics, openapi, ring, txn, users, watch,
+};
 use crate::api::AppState;
 use crate::api::gate::Level;
 
@@ -100,10 +102,12 @@ routes! {
         DELETE by User => kv::delete_prefix(app, request),
     }
     RingKeys "/d" { GET | HEAD by User => ring::list(app, request), }
-    History "/history/{key}" with slashes { GET | HEAD by User => kv::history(app, request, part), }
+    History "/history/{key}" with slashes { GET | HEAD by User => history::get(app, request, part), }
     Watch "/watch" { GET by User => watch::get(app, request), }
     Txn "/txn" { POST by User => txn::post(app, request, payload), }
-    Compact "/compact" { POST by Root => kv::compact(app, request, payload), }
+    Compact "/compact" { POST by Root => history::compact(app, request, payload), }
+    RevisionAt "/revision" { GET | HEAD by User => history::revision(app, request), }
+    PauseRetention "/retention/pause" { POST by User => history::pause(app, request, payload), }
 
     Leases "/leases" { POST by User => lease::grant(app, request, payload), }
     Renew "/leases/{id}/renew" with slashes { POST by User => lease::renew(app, request, part), }

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 
 use super::answer;
 use super::error::ApiError;
-use crate::api::{AppState, activity, etcd};
+use crate::api::{AppState, activity, etcd, security};
 
 /// 1,024 connections may wait to be accepted, for example when all clients reconnect after the leader failed.
 const BACKLOG: u32 = 1_024;
@@ -77,6 +77,7 @@ impl Bound {
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
         tokio::spawn(activity::record(Arc::downgrade(&app)));
+        tokio::spawn(security::keep_users_required(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);

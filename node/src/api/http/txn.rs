@@ -32,7 +32,7 @@ use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, S
 ))]
 pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::only(request)?;
-    let longest = app.max_request_size() / 3 * 4;
+    let longest = app.gate.request_limit(&caller(request), app.max_request_size() / 3 * 4);
     let (body, _share) = body::read(app, request, payload, longest).await?;
     // An empty body is not the empty transaction: the client's pipeline may have failed.
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;

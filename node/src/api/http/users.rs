@@ -16,11 +16,11 @@ use super::error::ApiError;
 use super::openapi::{params, responses::*};
 use super::query::{self, Query};
 use super::{answer, body, caller};
-use crate::api::AppState;
 use crate::api::gate::Level;
+use crate::api::{AppState, security};
 use crate::model::Keys;
 use crate::model::Rights;
-use crate::model::users::{Permission, Secrets, UserChange};
+use crate::model::users::{Permission, Secrets, UserChange, fingerprint};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -47,6 +47,7 @@ struct UsersChanged {
 ))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
+    security::require_users(app).await;
     app.gate.catch_up().await;
     let caller = caller(request);
     let all = app.gate.users();
@@ -59,7 +60,11 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         roles: roles.map(|(name, given)| (name.clone(), given.iter().map(Permission::to_json).collect())).collect(),
         users: users
             .map(|(name, user)| {
-                (name.clone(), json::User { roles: user.roles.clone(), has_password: user.secrets.hash.is_some() })
+                let generation = format!("{:016x}", fingerprint(&user.secrets.signer));
+                (
+                    name.clone(),
+                    json::User { roles: user.roles.clone(), has_password: user.secrets.hash.is_some(), generation },
+                )
             })
             .collect(),
     }))
@@ -79,6 +84,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let timeout = Query::only_timeout(request)?;
     let caller = caller(request);
     let (change, _share) = body::json(app, request, payload, MAX_CHANGE).await?;
+    security::require_users(app).await;
     app.gate.catch_up().await;
     app.gate.allow(&caller, Level::Root)?;
     let secrets = async |password: Option<String>| match password {
@@ -91,7 +97,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
                 "the name of a user cannot have a colon, which ends it in `Authorization: Basic`",
             ));
         }
-        Change::AddUser { user, password } if app.gate.users().users.is_empty() => {
+        Change::AddUser { user, password } if app.gate.users().users.is_empty() && !app.gate.has_secret() => {
             if user != ROOT {
                 return Err(ApiError::new(
                     ErrorCode::Conflict,
@@ -112,6 +118,12 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         Change::AddUser { user, password } => vec![UserChange::AddUser(user, secrets(password).await?)],
         Change::DeleteUser { user } => vec![UserChange::DeleteUser(user)],
         Change::SetPassword { user, password } => vec![UserChange::SetPassword(user, secrets(Some(password)).await?)],
+        Change::LogOut { user } => {
+            // An outdated hash would bring an old password back.
+            app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
+            let hash = app.gate.users().users.get(&user).and_then(|user| user.secrets.hash.clone());
+            vec![UserChange::SetPassword(user, Secrets::new(hash))]
+        }
         Change::GrantRole { user, role } => vec![UserChange::GrantRole(user, role)],
         Change::RevokeRole { user, role } => vec![UserChange::RevokeRole(user, role)],
         Change::AddRole { role } => vec![UserChange::AddRole(role)],

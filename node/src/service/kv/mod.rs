@@ -280,8 +280,11 @@ async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
         }
         if view.all_know(ClusterVersion::NEWEST) {
             let raise = ClusterOperation::RaiseVersion(ClusterVersion::NEWEST);
+            // Without this time, the first write of an idle cluster could not be reverted by time.
+            let time = ClusterOperation::NoteTime(world::wall_clock().as_secs());
             // The next turn retries if this fails.
-            let _: Result<_, _> = proposer.propose_here(vec![raise.into()], Instant::now() + VERSION_TIMEOUT).await;
+            let _: Result<_, _> =
+                proposer.propose_here(vec![raise.into(), time.into()], Instant::now() + VERSION_TIMEOUT).await;
         }
         sleep(VERSION_POLL_INTERVAL).await;
     }

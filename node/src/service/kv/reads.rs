@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_api::time::Time;
+use muster_cluster::world;
 use tokio::time::{Instant, timeout_at};
 
 use super::Keyspace;
+use crate::model::times::UnknownTime;
 use crate::model::{Freshness, Keys, Page, PageQuery, ReadError, Reading, Rejection, Versioned};
 use crate::raft::Point;
 use crate::service::watch::Watcher;
@@ -50,7 +53,7 @@ impl Keyspace {
         self.read(query.revision, freshness, timeout, move |reader| reader.page(&query)).await
     }
 
-    /// Lists the changes of a key as [`Reader::versions`] does, waiting like [`Self::get`].
+    /// Lists the changes of a key as [`Reader::versions`] does, each with its time. Waits like [`Self::get`].
     pub async fn versions(
         &self,
         key: Bytes,
@@ -58,9 +61,24 @@ impl Keyspace {
         limit: usize,
         freshness: Freshness,
         timeout: Duration,
-    ) -> Result<Reading<(Vec<Version>, bool)>, ReadError> {
+    ) -> Result<Reading<(Vec<(Version, Option<Time>)>, bool)>, ReadError> {
         self.wait_for_history(Instant::now() + timeout).await?;
-        self.read(revision, freshness, timeout, move |reader| reader.versions(&key, revision, limit)).await
+        let read = move |reader: &Reader| {
+            let (versions, more) = reader.versions(&key, revision, limit)?;
+            let dated = |version: Version| reader.time_of(version.0).map(|second| (version, second.map(Time::At)));
+            Ok((versions.into_iter().map(dated).collect::<Result<_, _>>()?, more))
+        };
+        self.read(revision, freshness, timeout, read).await
+    }
+
+    /// The last revision before a time. The read is linearizable, because a node that is behind may lack that revision.
+    pub async fn revision_at(&self, time: Time, timeout: Duration) -> Result<u64, ReadError> {
+        let now = world::wall_clock();
+        let second = time.second(now);
+        if second > now.as_secs() {
+            return Err(UnknownTime::Future.into());
+        }
+        Ok(self.read(None, Freshness::LINEARIZABLE, timeout, move |reader| reader.revision_at(second)).await?.data)
     }
 
     /// Watches keys from a revision on, or else from now on. Waits like [`Self::get`].

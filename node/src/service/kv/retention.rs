@@ -63,11 +63,14 @@ pub(super) async fn run(
         let now = *progress.borrow();
         let disk = *disk.borrow();
         let configuration = view.configuration().borrow().clone();
-        state.limit_history(limit(settings::history_size(&configuration), state.history_bytes(), &disk));
+        let is_paused = settings::is_retention_paused(&configuration, now.stamp_ms);
+        let size = if is_paused { u64::MAX } else { settings::history_size(&configuration) };
+        state.limit_history(limit(size, state.history_bytes(), &disk));
         let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
             _ if !view.leads() => None,
             None => view.why_writes_are_blocked().is_none().then(|| ClusterOperation::BeginHistory.into()),
+            Some(_) if is_paused => None,
             Some(history) => {
                 by_age.filter(|floor| *floor > history.floor).map(|floor| Operation::Compact(floor).into())
             }

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::{Keyspace, STOPPING};
 use crate::model::users::UserChange;
 use crate::model::{
-    Author, ClusterOperation, Command, Envelope, Operation, Origin, Outcome, ReadError, RetryMark, Step, StepResult,
-    Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
+    Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, RetryMark,
+    Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
 use crate::storage::disk_reads::in_time;
@@ -66,6 +66,15 @@ impl Keyspace {
     /// Drops the history before a revision, waiting like [`Self::write`].
     pub async fn compact(&self, revision: u64, author: &Author, timeout: Duration) -> Result<(), WriteError> {
         self.change(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
+    }
+
+    /// Keeps the whole history for this long, as far as the disks have room. Waits like [`Self::write`].
+    pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
+        if self.view.version() < ClusterVersion::V3_8 {
+            return Err(WriteError::NotReady("not all nodes run release 3.8 or later".to_owned()));
+        }
+        let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);
+        self.administer(pause, &Author::Node, Instant::now() + timeout).await
     }
 
     /// Sets a value of the replicated configuration, waiting like [`Self::write`].

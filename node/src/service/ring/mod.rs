@@ -28,6 +28,7 @@ mod planner;
 mod repairer;
 mod replica;
 mod running;
+mod scan;
 mod service;
 mod shared;
 #[cfg(simulated)]
@@ -40,6 +41,7 @@ use std::time::Duration;
 pub(crate) use list::Keys;
 use muster_cluster::world;
 use muster_ring_core::record::timestamp;
+pub(crate) use scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};
 #[cfg(simulated)]
 pub use simulated::BrokenRule;

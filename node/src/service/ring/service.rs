@@ -24,6 +24,7 @@ use super::mover::Mover;
 use super::planner::Planner;
 use super::repairer::Repairer;
 use super::replica::Replica;
+use super::scan::{self, RingScan};
 use super::shared::RingShared;
 use super::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
@@ -126,6 +127,19 @@ impl Ring {
         Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
 
+    /// Begins to read all records. It fails at once if some are certainly out of reach.
+    pub(crate) async fn scan(&self) -> Result<RingScan, RingError> {
+        self.planner.find_ring().await?;
+        let spares = self.spares();
+        if !spares.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
+            return Err(RingError::NotReady("not all nodes run release 3.8 or later".to_owned()));
+        }
+        match spares.iter().filter(|spare| spare.is_none()).count() {
+            0 => Ok(RingScan::new(self.shared.clone())),
+            lost => Err(RingError::TooFew(format!("{lost} of its {} slots have too few live owners", spares.len()))),
+        }
+    }
+
     /// Serves a connection of a peer, until it ends.
     pub(crate) async fn serve(&self, from: Uuid, stream: PeerStream) -> std::io::Result<()> {
         self.shared.calls.check(from);
@@ -144,6 +158,7 @@ impl Ring {
                 self.shared.replica.store_copy(horizon, epoch, &key, &record, offered).await
             }
             RingCall::Page { epoch, slot, after, digest } => self.mover.page(epoch, slot, after, digest).await,
+            RingCall::Scan { epoch, hashes, after } => scan::page(&self.shared, epoch, hashes, after).await,
             RingCall::Compare { version, node, digest } => self.repairer.compare(version, node, digest).await,
             RingCall::Versions { range, digest } => self.repairer.versions(range, digest).await,
             RingCall::Keys(query) => list::keys(&self.shared, query).await,

@@ -9,6 +9,7 @@ use muster_ring_core::{Attempt, Metadata, NodeNumber, Recall, Record, Seen};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::rpc::{Request, RpcClient};
+use crate::storage::ring::Hashes;
 
 /// The kind of the connections.
 pub(crate) const RING_STREAM: u8 = 19;
@@ -50,6 +51,9 @@ pub(crate) enum RingCall {
     Forward(RingRequest, Try),
     /// Asks for the status of the node's repair, which `muster ring` shows.
     RepairStatus,
+    /// Asks an owner for the records with these hashes, after a key. Unlike the number of a slot, hashes keep their
+    /// meaning when the slots are split. Since release 3.8.
+    Scan { epoch: u64, hashes: Hashes, after: Option<Bytes> },
 }
 
 /// The part of a listing that one owner answers.
@@ -197,7 +201,11 @@ impl Request for RingCall {
         match self {
             // Merging a record twice changes nothing.
             Self::Store { offered, .. } => offered.is_none(),
-            Self::Page { .. } | Self::Compare { .. } | Self::Versions { .. } | Self::Forward(..) => false,
+            Self::Page { .. }
+            | Self::Scan { .. }
+            | Self::Compare { .. }
+            | Self::Versions { .. }
+            | Self::Forward(..) => false,
             Self::Ping | Self::Read { .. } | Self::Keys(_) | Self::Report { .. } | Self::RepairStatus => true,
         }
     }

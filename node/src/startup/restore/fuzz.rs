@@ -2,6 +2,7 @@
 
 use std::io::Cursor;
 
+use muster_api::backup::{FORMAT, MAGIC, RingRecord, read_format};
 use muster_etcd_wire::messages::KeyValue;
 use prost::Message;
 
@@ -9,18 +10,19 @@ use super::bolt::{Bolt, fnv};
 use super::etcd;
 use crate::api::etcd::versioned;
 use crate::model::backup::Item;
-use crate::service::backup::{BackupHeader, MAGIC, VERSION, append, read, read_head};
+use crate::service::backup::{BackupHeader, append, read};
 
 pub(crate) fn backup(mut bytes: &[u8]) {
-    if let Ok(Some(_)) = read_head(&mut bytes) {
-        while read::<Item>(&mut bytes).is_ok() {}
+    if matches!(read_format(&mut bytes), Ok(Some(_))) && read::<BackupHeader>(&mut bytes).is_ok() {
+        while read::<Item>(&mut bytes).is_ok_and(|item| item != Item::End) {}
+        while read::<Option<RingRecord>>(&mut bytes).is_ok() {}
     }
 }
 
 pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
     let key = Item::Key("a".into(), Some(versioned(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })));
     let file = |item: &Item| {
-        let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes()].concat();
+        let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
         append(&BackupHeader { cluster: None, revision: 7, made: 1 }, &mut bytes).unwrap();
         [item, &Item::End].into_iter().for_each(|item| append(item, &mut bytes).unwrap());
         bytes

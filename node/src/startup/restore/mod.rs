@@ -1,31 +1,35 @@
 //! `muster-node restore`: makes the data dir of a new cluster's only voter from a backup.
 //!
 //! ```text
-//! verify the checksum ──> DIR/restoring ──> load the items ──> continue as after a recovery ──> remove DIR/restoring
+//! verify the checksum ──> DIR/restoring ──> load /kv and the ring ──> continue as after a recovery ──> remove DIR/restoring
 //! ```
 //!
-//! A node does not start while the marker exists, and the next restore begins anew.
+//! A node does not start while the marker exists, and the next restore begins anew. So a stream is verified while it is
+//! loaded.
 
 mod bolt;
 mod etcd;
 #[cfg(test)]
 pub(crate) mod fuzz;
+mod ring;
 
 use std::fs::{self, File};
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read, Seek};
 use std::path::Path;
 
+use muster_api::backup::{FORMAT, Summary, read_format};
 use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::world;
-use muster_common::checksum;
+use muster_common::checksum::Verifier;
+use muster_common::progress::Progress;
 
 use self::bolt::Bolt;
 use crate::flags::Flags;
 use crate::members::identity::Identity;
 use crate::model::backup::Item;
-use crate::model::settings;
+use crate::model::{settings, users};
 use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
-use crate::service::backup::BackupHeader;
+use crate::service::backup::{self, BackupHeader};
 use crate::storage::state::StateError;
 use crate::storage::{self, Position, Storage, StorageOptions};
 
@@ -48,7 +52,7 @@ const LOADED: Position = Position { term: 1, index: 1 };
 pub struct RestoreError(String);
 
 enum Source {
-    Backup(BufReader<File>),
+    Backup { file: Box<BufReader<Verifier<Box<dyn Read>>>>, has_ring: bool },
     Etcd(Bolt<File>),
 }
 
@@ -66,18 +70,19 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 ///
 /// # Errors
 /// When the file is damaged, the data dir is not empty, or the disk fails.
-pub fn run(file: &Path, flags: &Flags) -> Result<String, RestoreError> {
+pub fn run(file: &Path, with_ring: bool, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
-    let path = file.display();
+    let path = if file == "-" { Path::new("standard input") } else { file }.display();
     let (head, source) =
         open(file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
     prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
     let revision = first_revision(&head, world::wall_clock().as_secs());
-    load(&head, source, revision, flags).map_err(|error| RestoreError(format!("{path} was not restored: {error}")))?;
+    let content = load(&head, source, revision, with_ring, flags)
+        .map_err(|error| RestoreError(format!("{path} was not restored: {error}")))?;
     Ok(format!(
-        "Restored {path}, which was made at revision {}. The store goes on at revision {revision}.\n\
+        "Restored {path}: {content}.\n\
+         The store goes on at revision {revision}.\n\
          Start one node with --data-dir {}. Then start the others with empty data directories, and with --join or the registry.\n",
-        head.revision,
         dir.display()
     ))
 }
@@ -97,24 +102,38 @@ fn open(path: &Path) -> io::Result<(BackupHeader, Source)> {
     if is_etcd_data_dir(path) {
         return Err(io::Error::other(format!("it is a data dir of etcd. {ETCD_ADVICE}")));
     }
-    let mut file = BufReader::new(File::open(path)?);
-    let opened = match crate::service::backup::read_head(&mut file)? {
-        Some(head) => Some((Ok(head), Source::Backup(file))),
-        None => Bolt::open(file.into_inner())?.map(|mut file| (etcd::head(&mut file), Source::Etcd(file))),
-    };
-    let (head, source) =
-        opened.ok_or_else(|| io::Error::other("it is neither a backup of Muster nor a snapshot of etcd"))?;
-    if !checksum::is_intact(path)? {
-        let hint = match source {
-            Source::Etcd(_) => format!(", or it comes from a data dir of etcd. {ETCD_ADVICE}"),
-            Source::Backup(_) => String::new(),
-        };
-        return Err(io::Error::other(format!("its checksum is wrong, so it is incomplete or damaged{hint}")));
+    let (head, source) = if path == "-" { open_backup(io::stdin(), None)? } else { open_file(File::open(path)?)? };
+    if head.revision >= 1 << 62 {
+        return Err(io::Error::other("its revision is too high"));
     }
-    match head? {
-        head if head.revision < 1 << 62 => Ok((head, source)),
-        _ => Err(io::Error::other("its revision is too high")),
+    Ok((head, source))
+}
+
+fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
+    if !file.metadata()?.is_file() {
+        return open_backup(file, None);
     }
+    let size = Some(file.metadata()?.len());
+    let is_backup = read_format(&mut file)?.is_some();
+    file.rewind()?;
+    let verified = Verifier::new(Progress::of_bytes("verifying", size, &file)).finish();
+    file.rewind()?;
+    if is_backup {
+        return verified.and_then(|_| open_backup(file, size));
+    }
+    let neither = || io::Error::other("it is neither a backup of Muster nor a snapshot of etcd");
+    let mut file = Bolt::open(file)?.ok_or_else(neither)?;
+    verified
+        .map_err(|error| io::Error::other(format!("{error}, or it comes from a data dir of etcd. {ETCD_ADVICE}")))?;
+    Ok((etcd::head(&mut file)?, Source::Etcd(file)))
+}
+
+fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
+    let stream: Box<dyn Read> = Box::new(Progress::of_bytes("restoring", size, stream));
+    let mut file = Box::new(BufReader::new(Verifier::new(stream)));
+    let other = || io::Error::other("it is not a backup of Muster, and a snapshot of etcd must be a regular file");
+    let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
+    Ok((backup::read(&mut file)?, Source::Backup { file, has_ring }))
 }
 
 /// Leaves the data dir with only the marker, and perhaps the folder that a new file system has.
@@ -136,32 +155,37 @@ fn prepare(dir: &Path) -> io::Result<()> {
     contents()?.iter().try_for_each(|path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
-fn load(head: &BackupHeader, source: Source, revision: u64, flags: &Flags) -> Result<(), Box<dyn std::error::Error>> {
+/// Returns what it has restored, for people.
+fn load(
+    head: &BackupHeader,
+    mut source: Source,
+    revision: u64,
+    with_ring: bool,
+    flags: &Flags,
+) -> Result<String, Box<dyn std::error::Error>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
-    let storage = Storage::open(dir, &StorageOptions::default())?;
-    let node = Identity::open(dir, false)?.id();
+    let storage = Storage::open(dir, &StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() })?;
+    let mut identity = Identity::open(dir, false)?;
+    let node = identity.id();
+    let cluster = world::uuid();
     storage.state().load(LOADED, head.revision, now.as_millis() as u64, |add| {
-        let mut add = |item| match item {
+        let loaded = source.items(&mut |item| match item {
             Item::Setting(name, _) if !settings::outlives_members(&name) => Ok(()),
-            Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => Err(io::Error::other(format!(
-                "it has a key of {} bytes; Muster takes 1 to {MAX_STORED_KEY}",
-                key.len()
-            ))),
-            item => add(item).map_err(io::Error::other),
-        };
-        match source {
-            Source::Etcd(mut file) => etcd::items(&mut file, &mut add),
-            Source::Backup(mut file) => loop {
-                match crate::service::backup::read(&mut file) {
-                    Ok(Item::End) => break Ok(()),
-                    item => item.and_then(&mut add).map_err(|error| StateError(error.to_string()))?,
-                }
-            },
-        }
-        .map_err(|error| StateError(error.to_string()))
+            item => add(checked(item, head)?).map_err(io::Error::other),
+        });
+        loaded.map_err(|error| StateError(error.to_string()))
     })?;
-    let at = Position { term: LOADED.term + 1, index: LOADED.index + 1 };
+    if with_ring && let Source::Backup { file, has_ring: true } = &mut source {
+        let mut records = std::iter::from_fn(|| backup::read(file).transpose()).peekable();
+        if records.peek().is_some() {
+            ring::load(&storage, cluster, node, &flags.name, records)?;
+            identity.set_has_ring(true)?;
+        }
+    }
+    let content = source.finish(head, with_ring)?;
+    let loaded = storage.state().applied().unwrap_or(LOADED);
+    let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
     offline::continue_alone(
         &storage,
@@ -174,7 +198,74 @@ fn load(head: &BackupHeader, source: Source, revision: u64, flags: &Flags) -> Re
             note,
         },
     )?;
-    storage.set_cluster_id(world::uuid())?;
+    storage.set_cluster_id(cluster)?;
     fs::remove_file(dir.join(MARKER))?;
-    Ok(File::open(dir)?.sync_all()?)
+    File::open(dir)?.sync_all()?;
+    Ok(content)
+}
+
+/// Refuses an item that no request could have written.
+fn checked(item: Item, head: &BackupHeader) -> io::Result<Item> {
+    let is_unusable = |user: &users::User| user.secrets.hash.as_deref().is_some_and(users::is_too_costly);
+    let why = match &item {
+        Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => {
+            format!("it has a key of {} bytes; Muster takes 1 to {MAX_STORED_KEY}", key.len())
+        }
+        Item::Key(_, Some(found)) if found.modify_revision.max(found.create_revision) > head.revision => {
+            format!("it has a key that is newer than its revision {}", head.revision)
+        }
+        Item::Users(all) if all.users.values().any(is_unusable) => {
+            format!("it has a password with a bcrypt cost above {}; set that password again", users::MAX_COST)
+        }
+        _ => return Ok(item),
+    };
+    Err(io::Error::other(why))
+}
+
+impl Source {
+    /// Visits the items of `/kv`.
+    fn items(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        match self {
+            Self::Etcd(file) => etcd::items(file, visit),
+            Self::Backup { file, .. } => loop {
+                match backup::read(file)? {
+                    Item::End => return Ok(()),
+                    item => visit(item)?,
+                }
+            },
+        }
+    }
+
+    /// Verifies the bytes that were loaded, and describes them for people.
+    fn finish(self, head: &BackupHeader, with_ring: bool) -> io::Result<String> {
+        let Self::Backup { file, has_ring } = self else { return Ok(format!("revision {} of etcd", head.revision)) };
+        let last_block = file.into_inner().finish()?;
+        if !has_ring {
+            return Ok(format!("revision {}; releases before 3.8 LEFT OUT the ring", head.revision));
+        }
+        let summary: Summary = serde_json::from_slice(&last_block)?;
+        Ok(Summary { ring_keys: summary.ring_keys.filter(|_| with_ring), ..summary }.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_etcd_wire::messages::KeyValue;
+
+    use super::*;
+    use crate::model::users::{Secrets, UserChange, Users};
+
+    #[test]
+    fn future_keys_and_costly_hashes_are_refused() {
+        let is_taken = |item| checked(item, &BackupHeader { cluster: None, revision: 7, made: 0 }).is_ok();
+        let key = |mod_revision| {
+            Item::Key("a".into(), Some(crate::api::etcd::versioned(KeyValue { mod_revision, ..KeyValue::default() })))
+        };
+        assert!(is_taken(key(7)) && !is_taken(key(8)));
+        let user = |cost| {
+            let secrets = Secrets::new(Some(bcrypt::hash("", 4).unwrap().replace("$04$", cost)));
+            Item::Users(Users::default().changed(&[UserChange::AddUser("ann".to_owned(), secrets)]).unwrap())
+        };
+        assert!(is_taken(user("$14$")) && !is_taken(user("$31$")));
+    }
 }

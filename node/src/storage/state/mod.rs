@@ -41,6 +41,7 @@ mod reader;
 mod record;
 mod rows;
 mod sessions;
+mod times;
 mod values;
 mod view;
 

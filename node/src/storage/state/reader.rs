@@ -25,7 +25,7 @@ use super::read::ClusterRows;
 use super::record::Record;
 use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, RowHeader};
 use super::values::separated_len;
-use super::{Hold, StateError, read};
+use super::{Hold, StateError, read, times};
 use crate::model::backup::Item;
 use crate::model::{
     Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult,
@@ -148,6 +148,16 @@ impl Reader {
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
         let latest = self.snapshot.get(&rows::row(KEY, key))?;
         self.at(key, latest.as_deref(), self.checked(revision)?, |row| row.read())
+    }
+
+    /// When a revision was written, in seconds since 1970. `None`: the history does not know.
+    pub fn time_of(&self, revision: u64) -> Result<Option<u64>, StateError> {
+        if revision < self.history().floor { Ok(None) } else { times::time_of(&self.snapshot, revision) }
+    }
+
+    /// The last revision that was written before a second.
+    pub fn revision_at(&self, second: u64) -> Result<u64, ReadError> {
+        times::revision_at(&self.snapshot, second, self.history().oldest_revision(), self.revision())
     }
 
     /// A page of keys.

@@ -15,6 +15,7 @@
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
 //! s <u128 session> <u64 n>     settled below, stamp, outcomes of the writes 32 n to 32 n + 31 (postcard)
 //! t <u64 stamp> <idem. key>    empty: finds old idempotency keys. The stamp is that of the write
+//! w <u64 !revision>            the time of day of this revision and the next ones (postcard), see `times.rs`
 //! x <key>                      u64 revision and u64 address of the last delete of a key
 //! ```
 //!
@@ -41,6 +42,7 @@ pub(super) const LEASE: u8 = b'l';
 const LEASED: u8 = b'o';
 pub(super) const SESSION: u8 = b's';
 pub(super) const EXPIRY: u8 = b't';
+pub(super) const TIME: u8 = b'w';
 pub(super) const DELETED: u8 = b'x';
 
 /// The row with the applied position. Every snapshot has it.

@@ -1,6 +1,6 @@
 //! For each finding, the answers that lead to it.
 
-use muster_client::api::cluster::{Disk, Link, Members, Replica};
+use muster_client::api::cluster::{Disk, Link, Members, Replica, Security};
 use muster_client::api::health::Health;
 use muster_client::api::registry::Cluster;
 use muster_client::api::ring::{KeptDeletes, Ring, RingNode};
@@ -45,6 +45,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         learners: Vec::new(),
         failures_tolerated: 1,
         voter_failures_tolerated: None,
+        security: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
     }
@@ -381,11 +382,11 @@ fn gossip_may_miss_a_node_that_is_up() {
 #[test]
 fn a_registry_may_be_down_or_know_another_cluster() {
     let mut evidence = well();
-    let away = RegistryView { address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+    let away = RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
     let founding = muster_client::api::registry::Founding { cluster_id: Uuid::from_u128(5), founder: id(1) };
     let cluster = Cluster { name: "muster".to_owned(), founding: Some(founding), seen: vec![CLUSTER] };
     let wrong = View { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
-    evidence.registries = vec![away, RegistryView { address: "r2".to_owned(), answer: Ok(wrong) }];
+    evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), answer: Ok(wrong) }];
     let found = found(&evidence);
     assert!(found[0].1.starts_with("the registry r1 does not answer"), "{found:?}");
     assert!(found[1].1.starts_with("the registry r2 records"), "{found:?}");
@@ -395,8 +396,25 @@ fn a_registry_may_be_down_or_know_another_cluster() {
 fn a_cluster_without_nodes_is_critical() {
     let nothing = Evidence { cluster: "muster".to_owned(), nodes: Vec::new(), registries: Vec::new() };
     assert_eq!(found(&nothing)[0].0, Level::Critical);
-    let silent = RegistryView { address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+    let silent =
+        RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
     let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
     assert_eq!(first.what, "no node is known, because the registry does not answer");
     assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);
+}
+
+#[test]
+fn half_secured_clusters_and_old_certificates_are_reported() {
+    let warnings = |security: Security| {
+        let mut evidence = well();
+        evidence.nodes[0].status.as_mut().unwrap().security = Some(security);
+        let findings = diagnose(&evidence).into_iter().filter(|finding| finding.level > Level::Note);
+        findings.map(|finding| finding.what).collect::<Vec<_>>().join("; ")
+    };
+    let closed = Security { authenticates: true, encrypts_clients: true, encrypts_peers: true, ..Security::default() };
+    assert_eq!(warnings(Security::default()), "");
+    assert_eq!(warnings(closed.clone()), "");
+    assert!(warnings(Security { encrypts_peers: false, ..closed.clone() }).contains("any host can join"));
+    let expiring = Security { certificate_seconds_left: Some(100_000), ..closed };
+    assert_eq!(warnings(expiring), "the certificate of n1 expires within 2 days");
 }

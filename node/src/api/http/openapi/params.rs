@@ -96,6 +96,13 @@ pub(crate) struct Revision {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
+pub(crate) struct Time {
+    /// Use the last revision before this time: an age such as `10m`, or a time such as `2026-12-29T09:30:00Z`.
+    time: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct Listing {
     /// List only keys with this prefix.
     #[param(default = "")]

@@ -65,6 +65,7 @@ impl Applier<'_> {
                 match (self.rejection_of_revision(*revision), &mut self.progress.applied.history) {
                     (None, Some(history)) if history.floor < *revision => {
                         history.floor = *revision;
+                        self.forget_times_before(*revision)?;
                         Outcome::Configured
                     }
                     (rejection, _) => {

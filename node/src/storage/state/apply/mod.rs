@@ -27,11 +27,12 @@ use super::rows::{
     self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
 };
 use super::sessions::Sessions;
+use super::times::{self, NotedTimes};
 use super::{State, StateChange, StateEntry, StateError};
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
 use crate::model::users::Users;
-use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write};
+use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write, settings};
 use crate::storage::Position;
 
 /// 1 MiB: a larger batch is committed before the next entry. That bounds memory.
@@ -233,10 +234,12 @@ impl<'a> Applier<'a> {
         };
         let applied = &mut self.progress.applied;
         match operation {
-            ClusterOperation::Configure { name, value } => {
-                self.set(rows::row(CONFIGURATION, name), Some(value.clone().into()));
-                self.configured = true;
+            ClusterOperation::Configure { name, value } => self.configure(name, value.clone()),
+            ClusterOperation::PauseRetention(ms) => {
+                let until = applied.stamp_ms.saturating_add(*ms);
+                self.configure(settings::RETENTION_PAUSED, until.to_string());
             }
+            ClusterOperation::NoteTime(second) => self.note_time(*second)?,
             ClusterOperation::RaiseVersion(version) => self.raise_version(*version)?,
             ClusterOperation::SkipRevisions { count } => applied.skip_to(applied.revision.saturating_add(*count)),
             ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to(*revision),
@@ -265,6 +268,27 @@ impl<'a> Applier<'a> {
             }
         }
         Ok(Outcome::Configured)
+    }
+
+    fn configure(&mut self, name: &str, value: String) {
+        self.set(rows::row(CONFIGURATION, name), Some(value.into()));
+        self.configured = true;
+    }
+
+    fn note_time(&mut self, second: u64) -> Result<(), StateError> {
+        let row = times::rows_until(self.progress.applied.revision.saturating_add(1)).start;
+        let first = self.get_decoded::<NotedTimes>(&row)?.map_or(second, |earlier| earlier.first);
+        self.set(row, Some(encode(&NotedTimes { first, last: second })?));
+        Ok(())
+    }
+
+    /// Drops the times before a revision. Of very many, it leaves the oldest to the next compaction.
+    fn forget_times_before(&mut self, revision: u64) -> Result<(), StateError> {
+        // The first row has the time of the revision itself.
+        for (row, _) in self.take_rows(&mut times::rows_until(revision), usize::MAX)?.into_iter().skip(1) {
+            self.set(row, None);
+        }
+        Ok(())
     }
 
     /// Publishes the users at once. The next write is checked against them, and so is every reader that can see it.

@@ -1,0 +1,89 @@
+//! Writes many keys of `/kv` with few transactions, for `revert` and `import`.
+//!
+//! A transaction that is refused is split in halves. So each key that cannot be written is found, and all others are
+//! written.
+
+use muster_client::api::txn::{Condition, Operation, Put};
+use muster_client::api::{ErrorCode, Key};
+use muster_client::{Client, Error};
+
+/// The limits of a transaction on a node with default settings.
+const MAX_WRITES: usize = 128;
+const MAX_BYTES: usize = 1 << 20;
+
+/// A put or a delete of one key.
+pub(crate) struct KeyWrite {
+    pub(crate) key: Key,
+    pub(crate) condition: Option<Condition>,
+    /// `None` deletes the key.
+    pub(crate) put: Option<Put>,
+}
+
+/// Why a key was not written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Skipped {
+    ConditionFailed,
+    LeaseEnded,
+}
+
+/// Writes that are not sent yet.
+#[derive(Default)]
+pub(crate) struct Batch {
+    writes: Vec<KeyWrite>,
+    bytes: usize,
+}
+
+impl Batch {
+    pub(crate) fn push(&mut self, write: KeyWrite) {
+        let value = write.put.as_ref().and_then(|put| put.value.as_ref());
+        self.bytes += 2 * write.key.as_bytes().len() + value.map_or(0, |value| value.0.len());
+        self.writes.push(write);
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.writes.len() >= MAX_WRITES || self.bytes >= MAX_BYTES
+    }
+
+    /// Sends the writes in order, and returns the keys that were skipped.
+    pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, Skipped)>, Error> {
+        use ErrorCode::{BadRequest, Conflict, NotFound, TooLarge};
+        let writes = std::mem::take(self).writes;
+        let mut skipped = Vec::new();
+        let mut parts = vec![&writes[..]];
+        while let Some(part @ [first, ..]) = parts.pop() {
+            match send_together(client, part).await {
+                Ok(true) => {}
+                Ok(false) | Err(Error::Refused { code: BadRequest | Conflict | NotFound | TooLarge, .. })
+                    if part.len() > 1 =>
+                {
+                    let (front, back) = part.split_at(part.len() / 2);
+                    parts.extend([back, front]);
+                }
+                Ok(false) => skipped.push((first.key.clone(), Skipped::ConditionFailed)),
+                Err(Error::Refused { code: Conflict | NotFound, .. }) if first.has_lease() => {
+                    skipped.push((first.key.clone(), Skipped::LeaseEnded));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(skipped)
+    }
+}
+
+impl KeyWrite {
+    fn has_lease(&self) -> bool {
+        self.put.as_ref().is_some_and(|put| put.lease.is_some())
+    }
+}
+
+/// Returns whether all conditions held.
+async fn send_together(client: &Client, writes: &[KeyWrite]) -> Result<bool, Error> {
+    let mut txn = client.txn();
+    for KeyWrite { key, condition, put } in writes {
+        if let Some(condition) = condition {
+            txn = txn.when(condition.clone());
+        }
+        txn = txn.then(put.clone().map_or_else(|| Operation::delete(key), Operation::Put));
+    }
+    Ok(txn.await?.succeeded)
+}

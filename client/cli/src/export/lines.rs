@@ -1,0 +1,194 @@
+//! The file of `export` and `import`: one line of JSON for each key, between a first and a last line.
+//!
+//! ```json
+//! {"muster_export":1,"keyspace":"kv"}
+//! {"key":"color","value":"Ymx1ZQ==","content_type":"text/plain"}
+//! {"keys":1,"crc32":1234567890}
+//! ```
+//!
+//! The checksum covers the lines before it. A file without these two lines is valid too, so people can edit an export.
+
+use std::io::{self, BufRead, Read, Write};
+use std::time::{Duration, UNIX_EPOCH};
+
+use muster_client::api::Key;
+use muster_client::api::backup::MAX_FRAME;
+use muster_client::api::kv::Value;
+use muster_client::api::lease::MIN_TTL;
+use muster_client::api::users::Space;
+use serde::{Deserialize, Serialize};
+
+const FORMAT: u32 = 1;
+/// Room for the largest key with all its siblings, in base64.
+const MAX_LINE: u64 = MAX_FRAME as u64 / 3 * 4;
+
+#[derive(Serialize, Deserialize)]
+struct FirstLine {
+    muster_export: u32,
+    keyspace: Space,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct LastLine {
+    keys: u64,
+    crc32: u32,
+}
+
+/// A key with its content.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct KeyLine {
+    pub(crate) key: Key,
+    #[serde(flatten)]
+    pub(crate) latest: Content,
+    /// The other concurrent values of a key of the ring, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) siblings: Vec<Content>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Content {
+    /// `None`: a delete, which is concurrent with a value.
+    pub(crate) value: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) content_type: Option<String>,
+    /// In milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_ms: Option<u64>,
+}
+
+impl Content {
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expires_ms.is_some_and(|expires| expires <= expiry_in(Duration::ZERO))
+    }
+
+    pub(crate) fn ttl(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.expires_ms?.saturating_sub(expiry_in(Duration::ZERO))).max(MIN_TTL))
+    }
+}
+
+/// The [`Content::expires_ms`] of a value that has this time left.
+pub(super) fn expiry_in(ttl: Duration) -> u64 {
+    (UNIX_EPOCH.elapsed().unwrap_or_default() + ttl).as_millis() as u64
+}
+
+/// Writes an export.
+pub(super) struct LineWriter<W> {
+    file: W,
+    sum: crc32fast::Hasher,
+    keys: u64,
+}
+
+impl<W: Write> LineWriter<W> {
+    pub(super) fn new(file: W, keyspace: Space) -> io::Result<Self> {
+        let mut writer = Self { file, sum: crc32fast::Hasher::new(), keys: 0 };
+        writer.write(&FirstLine { muster_export: FORMAT, keyspace }).map(|()| writer)
+    }
+
+    pub(super) fn add(&mut self, line: &KeyLine) -> io::Result<()> {
+        self.keys += 1;
+        self.write(line)
+    }
+
+    /// Returns the number of keys.
+    pub(super) fn finish(mut self) -> io::Result<u64> {
+        self.write(&LastLine { keys: self.keys, crc32: self.sum.clone().finalize() })?;
+        self.file.flush().map(|()| self.keys)
+    }
+
+    fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
+        let line = serde_json::to_string(line)?;
+        self.sum.update(line.as_bytes());
+        writeln!(self.file, "{line}")
+    }
+}
+
+/// Reads an export. The file is intact only if all its keys were read without an error.
+pub(crate) struct LineReader<R> {
+    file: R,
+    /// `None`: the file lacks the first line.
+    pub(crate) keyspace: Option<Space>,
+    /// The next line, with its line end. It is empty at the end of the file.
+    line: Vec<u8>,
+    number: u64,
+    sum: crc32fast::Hasher,
+}
+
+impl<R: BufRead> LineReader<R> {
+    pub(crate) fn new(file: R) -> io::Result<Self> {
+        let mut reader = Self { file, keyspace: None, line: Vec::new(), number: 0, sum: crc32fast::Hasher::new() };
+        reader.advance()?;
+        match serde_json::from_slice(&reader.line) {
+            Ok(FirstLine { muster_export: FORMAT, keyspace }) => {
+                reader.keyspace = Some(keyspace);
+                reader.advance()?;
+            }
+            Ok(_) => return Err(io::Error::other("a newer release has written it; use that release")),
+            Err(_) if reader.line.is_empty() => return Err(io::Error::other("it is empty")),
+            Err(_) => {}
+        }
+        Ok(reader)
+    }
+
+    /// The next key, or `None` after the last one.
+    pub(crate) fn next_key(&mut self) -> io::Result<Option<KeyLine>> {
+        let parsed = serde_json::from_slice(&self.line);
+        if parsed.is_err()
+            && self.keyspace.is_some()
+            && let Ok(last) = serde_json::from_slice(&self.line)
+        {
+            return self.finish(&last).map(|()| None);
+        }
+        match (parsed, self.line.is_empty(), self.keyspace) {
+            (Ok(key), ..) => self.advance().map(|()| Some(key)),
+            (Err(error), false, _) => Err(io::Error::other(format!("line {} is invalid ({error})", self.number))),
+            (Err(_), true, Some(_)) => Err(io::Error::other("it is incomplete, because its last line is missing")),
+            (Err(_), true, None) => Ok(None),
+        }
+    }
+
+    fn finish(&mut self, last: &LastLine) -> io::Result<()> {
+        if *last != (LastLine { keys: self.number - 2, crc32: self.sum.clone().finalize() }) {
+            return Err(io::Error::other(
+                "its checksum is wrong; if you have edited it, remove its first and last lines",
+            ));
+        }
+        self.advance()?;
+        if self.line.is_empty() { Ok(()) } else { Err(io::Error::other("it goes on after its checksum")) }
+    }
+
+    fn advance(&mut self) -> io::Result<()> {
+        self.sum.update(self.line.trim_ascii_end());
+        self.line.clear();
+        self.number += 1;
+        self.file.by_ref().take(MAX_LINE).read_until(b'\n', &mut self.line).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(file: &[u8]) -> io::Result<Vec<KeyLine>> {
+        let mut reader = LineReader::new(file)?;
+        std::iter::from_fn(|| reader.next_key().transpose()).collect()
+    }
+
+    #[test]
+    fn every_cut_and_every_flipped_bit_is_noticed() {
+        let latest = Content { value: Some(Value("blue".into())), ..Content::default() };
+        let key = KeyLine { key: b"\xff".into(), latest, siblings: Vec::new() };
+        let mut file = Vec::new();
+        let mut writer = LineWriter::new(&mut file, Space::Kv).unwrap();
+        writer.add(&key).unwrap();
+        writer.finish().unwrap();
+        assert_eq!(read(&file).unwrap(), [key]);
+        for at in 0..file.len() - 1 {
+            assert!(read(&file[..at]).is_err(), "cut at {at}");
+            for bit in 0..8 {
+                let mut damaged = file.clone();
+                damaged[at] ^= 1 << bit;
+                assert!(read(&damaged).is_err(), "{}", damaged.escape_ascii());
+            }
+        }
+    }
+}

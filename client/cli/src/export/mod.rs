@@ -1,0 +1,118 @@
+//! `muster export`
+
+pub(crate) mod lines;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, Stdout};
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use lines::{Content, KeyLine, LineWriter, expiry_in};
+use muster_client::api::Key;
+use muster_client::api::kv::{MAX_PAGE, Value};
+use muster_client::api::lease::LeaseId;
+use muster_client::api::users::Space;
+use muster_client::http::{Entry, RingEntry};
+use muster_client::{Client, Error};
+use muster_common::progress::Progress;
+
+use crate::failure::{Failure, Status};
+use crate::history::AsOf;
+use crate::output;
+
+/// The requests for single keys or leases that are in flight.
+pub(crate) const AT_ONCE: usize = 16;
+
+/// Write the keys with a prefix to standard output, as JSON lines
+///
+/// `muster import` reads them. Keys of /kv come from one revision. A key with a lease or a TTL keeps its end.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster export config/ > config.jsonl
+  muster export --ring carts/ | muster import - --endpoint http://other:8050")]
+pub(crate) struct Export {
+    /// Export only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// Export keys of the ring, instead of /kv
+    #[arg(long, conflicts_with_all = ["revision", "time"])]
+    ring: bool,
+
+    #[command(flatten)]
+    as_of: AsOf,
+}
+
+type Output = LineWriter<BufWriter<Stdout>>;
+
+impl Export {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
+        if self.ring { self.add_ring(client, &mut file).await } else { self.add_kv(client, &mut file).await }?;
+        output::remark(&format!("exported {}", output::count(file.finish()? as usize, "key", "keys")));
+        Ok(())
+    }
+
+    async fn add_kv(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
+        let mut pages = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
+        if let Some(revision) = self.as_of.revision(client).await? {
+            pages = pages.revision(revision);
+        }
+        let mut progress = Progress::of_keys("exporting", None);
+        while let Some(page) = pages.next_page().await? {
+            progress.advance(page.len());
+            let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
+            let ends = stream::iter(leases).map(|lease| end_of(client, lease)).buffered(AT_ONCE);
+            let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
+            for Entry { key, value, content_type, lease, .. } in page {
+                let latest = Content { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
+                file.add(&KeyLine { key, latest, siblings: Vec::new() })?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_ring(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
+        let prefix = self.prefix.to_str().map_err(Error::from)?;
+        let mut progress = Progress::of_keys("exporting", None);
+        let mut after = None;
+        loop {
+            let page = client.ring().keys(prefix, after.as_deref()).await?;
+            if !page.complete {
+                let message =
+                    "the export is incomplete, because a part of the ring is unavailable; see `muster doctor`";
+                return Err(Failure::new(Status::NoNode, message));
+            }
+            let mut reads = stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(AT_ONCE);
+            while let Some(siblings) = reads.try_next().await? {
+                if let Some(line) = ring_line(siblings) {
+                    file.add(&line)?;
+                }
+                progress.advance(1);
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// When a lease ends unless it is renewed.
+async fn end_of(client: &Client, lease: LeaseId) -> Result<(LeaseId, u64), Error> {
+    let remaining_ms = client.lease_info(lease, None).await?.map_or(0, |info| info.remaining_ms);
+    Ok((lease, expiry_in(Duration::from_millis(remaining_ms))))
+}
+
+/// `None`: the key was deleted after it was listed.
+fn ring_line(latest_first: Vec<RingEntry>) -> Option<KeyLine> {
+    let key = Key::from(&latest_first.iter().find(|entry| entry.value.is_some())?.key);
+    let content = |RingEntry { value, content_type, ttl, .. }| Content {
+        value: value.map(Value),
+        content_type,
+        expires_ms: ttl.map(expiry_in),
+    };
+    let mut siblings: Vec<Content> = latest_first.into_iter().rev().map(content).collect();
+    Some(KeyLine { key, latest: siblings.pop()?, siblings })
+}

@@ -1,0 +1,259 @@
+//! `muster revert`
+//!
+//! The command compares two listings: at the target revision, and at the revision of the preview. It does so twice, for
+//! the preview and for the writes, so it keeps only one page of each listing in memory.
+
+use std::io::{self, IsTerminal};
+use std::str::FromStr;
+use std::time::Instant;
+
+use clap::Args;
+use muster_client::api::Key;
+use muster_client::api::kv::{MAX_PAGE, RETENTION_PAUSE, Value};
+use muster_client::api::lease::LOCKS;
+use muster_client::api::time::{Time, TimeError};
+use muster_client::api::txn::{Condition, Put};
+use muster_client::http::{Entry, List};
+use muster_client::{Client, Error};
+use muster_common::progress::Progress;
+use serde_json::json;
+
+use crate::batch::{Batch, KeyWrite, Skipped};
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// The preview before the question names this many keys.
+const PREVIEW: usize = 20;
+
+/// Bring the keys with a prefix back to an earlier state
+///
+/// It shows what would change, asks, and writes the old state as new revisions. It leaves a key alone if the key has
+/// changed after the preview, or if its lease has ended. It names these keys, and then exits with 4.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster revert config/ --to 10m
+  muster revert config/ --to 2026-12-29T09:30:00Z --dry-run
+  muster revert config/ --to 4711 --yes")]
+pub(crate) struct Revert {
+    /// Revert the keys of /kv that start with this prefix, except for locks
+    #[arg(value_parser = crate::key())]
+    prefix: Key,
+
+    /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
+    #[arg(long, value_name = "WHEN")]
+    to: Target,
+
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
+
+    /// Only list all changes
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Revision(u64),
+    Time(Time),
+}
+
+impl FromStr for Target {
+    type Err = TimeError;
+
+    fn from_str(text: &str) -> Result<Self, TimeError> {
+        text.parse().map(Self::Revision).or_else(|_| text.parse().map(Self::Time))
+    }
+}
+
+impl Revert {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let target = match self.to {
+            Target::Revision(revision) => revision,
+            Target::Time(time) => client.revision_at(Some(time)).await?,
+        };
+        let present = client.revision_at(None).await?;
+        let differences = Differences::new(client, &self.prefix, target, present).await?;
+        if !self.dry_run {
+            client.pause_retention(&self.prefix).await?;
+        }
+        let heading = format!("from revision {present} back to revision {target}:");
+        say(format, &heading, json!({ "from": present, "to": target }))?;
+        let total = self.preview(differences.clone(), format).await?;
+        if self.dry_run || total == 0 {
+            return Ok(());
+        }
+        if !self.yes {
+            confirm()?;
+        }
+        let skipped = self.write(client, differences, total, format).await;
+        let skipped = skipped
+            .map_err(|failure| failure.after(&format!("the revert is incomplete: repeat it with --to {target}")))?;
+        let reverted = total - skipped;
+        let done = format!("reverted {}; --to {present} undoes that", output::count(reverted, "key", "keys"));
+        say(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
+        match skipped {
+            0 => Ok(()),
+            _ => Err(Failure::new(
+                Status::ConditionNotMet,
+                output::count(skipped, "key was left alone", "keys were left alone"),
+            )),
+        }
+    }
+
+    /// Returns the number of changes.
+    async fn preview(&self, mut differences: Differences, format: Format) -> Result<usize, Failure> {
+        let mut progress = Progress::of_keys("comparing", None);
+        let mut counts = [0; 3];
+        while let Some(Difference { key, old, present }) = differences.next().await? {
+            let (kind, verb) = match (old, present) {
+                (Some(_), None) => (0, "create"),
+                (Some(_), Some(_)) => (1, "change"),
+                (None, _) => (2, "delete"),
+            };
+            counts[kind] += 1;
+            if self.dry_run || counts.iter().sum::<usize>() <= PREVIEW {
+                progress.erase();
+                let line = format!("  {verb} {}", output::escaped(key.as_bytes()));
+                say(format, &line, json!({ "key": key, "action": verb }))?;
+            }
+            progress.advance(1);
+        }
+        drop(progress);
+        let [create, change, delete] = counts;
+        let total = create + change + delete;
+        let hint = if total > PREVIEW && !self.dry_run { "; --dry-run lists them all" } else { "" };
+        let line = format!("{create} to create, {change} to change, {delete} to delete{hint}");
+        say(format, &line, json!({ "create": create, "change": change, "delete": delete }))?;
+        Ok(total)
+    }
+
+    /// Returns the number of keys that it has left alone.
+    async fn write(
+        &self,
+        client: &Client,
+        mut differences: Differences,
+        total: usize,
+        format: Format,
+    ) -> Result<usize, Failure> {
+        let mut progress = Progress::of_keys("reverting", Some(total as u64));
+        let mut next_pause = Instant::now();
+        let mut batch = Batch::default();
+        let mut skipped = 0;
+        loop {
+            if Instant::now() >= next_pause {
+                client.pause_retention(&self.prefix).await?;
+                next_pause = Instant::now() + RETENTION_PAUSE / 10;
+            }
+            while !batch.is_full()
+                && let Some(difference) = differences.next().await?
+            {
+                batch.push(difference.into_write());
+                progress.advance(1);
+            }
+            let is_last = !batch.is_full();
+            for (key, why) in batch.send(client).await? {
+                let why = match why {
+                    Skipped::ConditionFailed => "it has changed after the preview",
+                    Skipped::LeaseEnded => "its lease has ended",
+                };
+                progress.erase();
+                let line = format!("left {} alone: {why}", output::escaped(key.as_bytes()));
+                say(format, &line, json!({ "key": key, "reason": why }))?;
+                skipped += 1;
+            }
+            if is_last {
+                return Ok(skipped);
+            }
+        }
+    }
+}
+
+/// A closed output is a failure here, because it ends the revert.
+fn say(format: Format, line: &str, json: serde_json::Value) -> Result<(), Failure> {
+    let said = if format == Format::Json { output::json(&json) } else { output::line(line) };
+    said.map_err(|error| Failure::new(Status::Failed, format!("cannot write to standard output: {}", error.kind())))
+}
+
+fn confirm() -> Result<(), Failure> {
+    output::remark("Revert these keys? Type yes or no.");
+    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    let hint = if io::stdin().is_terminal() { "" } else { "; without a terminal, add --yes" };
+    Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
+}
+
+/// A key that differs between the two revisions.
+struct Difference {
+    key: Key,
+    old: Option<Entry>,
+    present: Option<Entry>,
+}
+
+impl Difference {
+    fn into_write(self) -> KeyWrite {
+        let condition = match self.present {
+            Some(present) => Condition::revision(&self.key, present.modify_revision),
+            None => Condition::absent(&self.key),
+        };
+        let put = self.old.map(|Entry { key, value, content_type, lease, .. }| Put {
+            key,
+            value: Some(Value(value)),
+            content_type,
+            lease,
+            ..Put::default()
+        });
+        KeyWrite { key: self.key, condition: Some(condition), put }
+    }
+}
+
+/// The differences, in the order of their keys.
+#[derive(Clone)]
+struct Differences {
+    old: Listing,
+    present: Listing,
+}
+
+impl Differences {
+    async fn new(client: &Client, prefix: &Key, target: u64, present: u64) -> Result<Self, Error> {
+        let list = async |revision| {
+            let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE);
+            rest.next().await.map(|next| Listing { next, rest })
+        };
+        Ok(Self { old: list(target).await?, present: list(present).await? })
+    }
+
+    async fn next(&mut self) -> Result<Option<Difference>, Error> {
+        let content = |entry: &Entry| (entry.value.clone(), entry.content_type.clone(), entry.lease);
+        while let Some(key) = self.old.next.iter().chain(&self.present.next).map(|entry| entry.key.clone()).min() {
+            let old = self.old.take(&key).await?;
+            let present = self.present.take(&key).await?;
+            // A reverted lock would have two holders.
+            if old.as_ref().map(content) != present.as_ref().map(content)
+                && !key.as_bytes().starts_with(LOCKS.as_bytes())
+            {
+                return Ok(Some(Difference { key, old, present }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[derive(Clone)]
+struct Listing {
+    next: Option<Entry>,
+    rest: List,
+}
+
+impl Listing {
+    /// Takes the next entry if it has this key.
+    async fn take(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
+        let taken = self.next.take_if(|next| next.key == *key);
+        if taken.is_some() {
+            self.next = self.rest.next().await?;
+        }
+        Ok(taken)
+    }
+}

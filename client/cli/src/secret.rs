@@ -1,0 +1,165 @@
+//! `muster secret`, and the profiles that a secret signs.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use muster_client::{Client, Error};
+use muster_secret::{Authority, SecretFile, Secrets, Stage};
+use tempfile::NamedTempFile;
+
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::output;
+use crate::survey::{self, survey};
+
+/// A server notices a changed file within this time.
+const RELOAD: Duration = Duration::from_secs(1);
+
+/// Make or rotate the secret that secures a cluster
+///
+/// Start each node and registry with --secret FILE. See docs/operations/secret.md.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster secret new secret
+  muster-node --secret secret ...
+  muster --secret secret status")]
+pub(crate) struct Secret {
+    #[command(subcommand)]
+    command: SecretCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SecretCommand {
+    /// Write a new secret to a file that only you can read
+    New {
+        file: PathBuf,
+        /// The cluster runs without a secret. It stays open until two steps of `muster secret rotate` close it
+        #[arg(long)]
+        for_open_cluster: bool,
+        /// Keep a file that exists already
+        #[arg(long)]
+        if_missing: bool,
+    },
+    /// Take the next of three steps to a new secret. Copy the file to all servers after each step
+    Rotate {
+        file: PathBuf,
+        /// Do not check that all nodes have the file of the last step
+        #[arg(long)]
+        force: bool,
+    },
+    /// Print the certificate of the cluster's authority, for clients with a password and for browsers
+    Ca { file: PathBuf },
+}
+
+impl Secret {
+    pub(crate) async fn run(self, connect: Connect) -> Result<(), Failure> {
+        match self.command {
+            SecretCommand::New { file, if_missing: true, .. } if file.exists() => read(&file).map(drop),
+            SecretCommand::New { file, for_open_cluster, .. } => {
+                create(&file, for_open_cluster)?;
+                let file = output::quoted(&file.to_string_lossy());
+                Ok(output::line(&format!("wrote {file}; start each node and registry with --secret {file}"))?)
+            }
+            SecretCommand::Rotate { file, force } => rotate(&file, force, &connect.with_secret(file.clone())).await,
+            SecretCommand::Ca { file } => Ok(output::bytes(authorities(&read(&file)?.current()).as_bytes())?),
+        }
+    }
+}
+
+/// Writes a new secret. It never replaces a file.
+pub(crate) fn create(file: &Path, for_open_cluster: bool) -> Result<(), Failure> {
+    if file.exists() {
+        return Err(failed(format!("{} exists already; `muster secret rotate` changes a secret", file.display())));
+    }
+    write_private(file, &Secrets::generate(for_open_cluster).map_err(failed)?.to_text())
+}
+
+async fn rotate(file: &Path, force: bool, connect: &Connect) -> Result<(), Failure> {
+    let secrets = read(file)?.current();
+    if !force {
+        wait_for_nodes(&connect.client()?, &secrets, connect.timeout()).await?;
+    }
+    let next = secrets.rotated().map_err(failed)?;
+    write_private(file, &next.to_text())?;
+    // Servers that share this file accept new profiles once the command has ended.
+    tokio::time::sleep(RELOAD).await;
+    let (done, then) = match next.stage() {
+        Stage::Added => ("1 of 3: servers accept the new secret", " Then make all profiles again, and run this again."),
+        Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
+        Stage::Settled => ("3 of 3: servers accept only the new secret", ""),
+    };
+    Ok(output::line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
+}
+
+/// A node that is two steps behind would be cut off.
+async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let members = client.members().await?.members;
+        let views = survey(client, []).await;
+        let has_file = |id| {
+            let status = views.iter().flat_map(|view| &view.status).find(|status| status.id == id);
+            status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
+        };
+        let behind: Vec<&str> =
+            survey::current(&members).filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
+        if behind.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let what = format!("these nodes do not answer, or lack the present file: {}", behind.join(", "));
+            return Err(Failure::new(
+                Status::ConditionNotMet,
+                format!("{what}\nNothing was changed. --force goes on anyway."),
+            ));
+        }
+        tokio::time::sleep(RELOAD / 2).await;
+    }
+}
+
+/// Writes the files with which a client is this user.
+pub(crate) async fn write_profile(connect: &Connect, user: &str, folder: &Path) -> Result<(), Failure> {
+    let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
+    let secrets = connect.secret()?.ok_or_else(no_secret)?.current();
+    let missing = || Failure::new(Status::NotFound, format!("there is no user {user}; `muster user add` adds one"));
+    let generation = connect.client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
+    let (certificate, key) = secrets.newest().issue_to_user(user, &generation).map_err(failed)?.to_pem();
+    let own_authorities = connect.certificates()?.ca.map(fs::read_to_string).transpose()?.unwrap_or_default();
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|error| Failure::of_file(folder, &error))?;
+    let files = [("ca.pem", authorities(&secrets) + &own_authorities), ("cert.pem", certificate), ("key.pem", key)];
+    files.iter().try_for_each(|(name, content)| write_private(&folder.join(name), content))
+}
+
+fn authorities(secrets: &Secrets) -> String {
+    secrets.authorities().iter().map(Authority::pem).collect()
+}
+
+fn read(file: &Path) -> Result<SecretFile, Failure> {
+    SecretFile::open(file).map_err(|error| failed(error.0))
+}
+
+/// Replaces a file at once. A new file is private. An old one keeps its owner and its mode, because a server reads it.
+fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
+    let write = || -> io::Result<()> {
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let folder = path.parent().unwrap_or(&path);
+        let mut file = NamedTempFile::new_in(folder)?;
+        if let Ok(old) = path.metadata() {
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            file.as_file().set_permissions(old.permissions())?;
+        }
+        file.write_all(content.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(|error| failed(format!("cannot write {}: {error}", path.display())))
+}
+
+fn failed(message: String) -> Failure {
+    Failure::new(Status::Failed, message)
+}

@@ -1,0 +1,101 @@
+//! The format of a backup, as far as clients read it.
+//!
+//! ```text
+//! "MUSTRBAK", u16 format version
+//! frames of /kv         the head, then each item, then END
+//! frames of the ring    `Some(RingRecord)` for each key, then END       since format 2
+//! zeros                 up to a multiple of 512 bytes, which `etcdctl snapshot save` expects
+//! 512 bytes             the Summary in JSON, then spaces                since format 2
+//! SHA-256 of all that
+//! ```
+//!
+//! A frame is a u32 length and postcard. The format does not depend on the engine, so every later release can read it.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The first bytes of a backup.
+pub const MAGIC: &[u8; 8] = b"MUSTRBAK";
+/// The format that this release writes. It is the first with the ring.
+pub const FORMAT: u16 = 2;
+/// The content of the last frame of a keyspace.
+pub const END: &[u8] = &[0];
+/// 64 MiB: more than a key of the ring with all its siblings.
+pub const MAX_FRAME: usize = 64 << 20;
+
+/// What a backup holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// The cluster that made it.
+    pub cluster: Option<Uuid>,
+    /// When it began, in seconds since 1970.
+    pub made: u64,
+    /// The revision of `/kv`.
+    pub revision: u64,
+    /// The number of keys of `/kv`.
+    pub keys: u64,
+    /// The number of keys of the ring; `None`: the ring was left out.
+    pub ring_keys: Option<u64>,
+    /// The number of leases.
+    pub leases: u64,
+    /// The number of users.
+    pub users: u64,
+}
+
+/// A key of the ring. It has no version vectors, because they mean nothing in another cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingRecord {
+    /// The key.
+    pub key: Bytes,
+    /// Its concurrent values, the oldest first.
+    pub siblings: Vec<RingSibling>,
+}
+
+/// One of the concurrent values of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingSibling {
+    /// `None`: a delete.
+    pub value: Option<Bytes>,
+    /// The content type of the value.
+    pub content_type: Option<String>,
+    /// When the value expires, in milliseconds since 1970.
+    pub expires_ms: Option<u64>,
+}
+
+impl std::fmt::Display for Summary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { revision, keys, leases, users, .. } = self;
+        let ring = self.ring_keys.map_or("LEFT OUT".to_owned(), |keys| keys.to_string());
+        write!(f, "revision {revision}; keys of /kv: {keys}, of the ring: {ring}; leases: {leases}; users: {users}")
+    }
+}
+
+/// Reads the beginning of a file, and returns its format. `None`: the file is not a backup.
+///
+/// # Errors
+/// When the file cannot be read, or has a newer format.
+pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
+    let mut first = Vec::new();
+    file.take(10).read_to_end(&mut first)?;
+    match first.strip_prefix(MAGIC).and_then(<[u8]>::as_array).copied().map(u16::from_le_bytes) {
+        Some(format) if format > FORMAT => Err(io::Error::other("a newer release has written it; use that release")),
+        format => Ok(format),
+    }
+}
+
+/// Reads the content of a frame.
+///
+/// # Errors
+/// When the file cannot be read, or ends in the frame.
+pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut read = |length: usize| {
+        let mut bytes = Vec::new();
+        file.take(length.min(MAX_FRAME) as u64).read_to_end(&mut bytes)?;
+        if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("it is incomplete or damaged")) }
+    };
+    let length = read(4)?.as_array().copied().map_or(0, u32::from_le_bytes);
+    read(length as usize)
+}

@@ -1,0 +1,83 @@
+//! The progress of a long command, on standard error.
+//!
+//! A terminal gets one line that changes. `docker exec` and the logs of jobs get a new line every five seconds.
+
+use std::io::{self, IsTerminal, Read, Write};
+use std::time::{Duration, Instant};
+
+/// Returns to the start of the line, and erases it.
+const ERASE: &str = "\r\x1b[K";
+
+/// Counts keys or bytes. A short command shows nothing.
+#[derive(Debug)]
+pub struct Progress {
+    activity: &'static str,
+    /// The name of the unit, and how many steps it has.
+    unit: (&'static str, u64),
+    done: u64,
+    total: Option<u64>,
+    last_shown: Instant,
+    is_terminal: bool,
+}
+
+/// A reader or a writer whose bytes count as progress.
+#[derive(Debug)]
+pub struct Counted<T>(T, Progress);
+
+impl Progress {
+    /// Counts keys. `activity` is a word such as "exporting".
+    pub fn of_keys(activity: &'static str, total: Option<u64>) -> Self {
+        let is_terminal = io::stderr().is_terminal();
+        Self { activity, unit: ("keys", 1), done: 0, total, last_shown: Instant::now(), is_terminal }
+    }
+
+    /// Counts the bytes that pass through a reader or a writer.
+    pub fn of_bytes<T>(activity: &'static str, total: Option<u64>, stream: T) -> Counted<T> {
+        let mut progress = Self::of_keys(activity, total);
+        progress.unit = ("MiB", 1 << 20);
+        Counted(stream, progress)
+    }
+
+    /// Adds to the count, and shows it if that is due.
+    pub fn advance(&mut self, steps: usize) {
+        self.done += steps as u64;
+        if self.last_shown.elapsed() < Duration::from_millis(if self.is_terminal { 200 } else { 5_000 }) {
+            return;
+        }
+        self.last_shown = Instant::now();
+        let (unit, size) = self.unit;
+        let total = self.total.map(|total| format!(" of {}", total / size)).unwrap_or_default();
+        let end = if self.is_terminal { "" } else { "\n" };
+        self.erase();
+        let _: Result<_, _> = write!(io::stderr(), "{}: {}{total} {unit}{end}", self.activity, self.done / size);
+    }
+
+    /// Makes room for other output.
+    pub fn erase(&self) {
+        if self.is_terminal {
+            let _: Result<_, _> = io::stderr().write_all(ERASE.as_bytes());
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.erase();
+    }
+}
+
+impl<T: Read> Read for Counted<T> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|length| self.1.advance(*length))
+    }
+}
+
+impl<T: Write> Write for Counted<T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|length| self.1.advance(*length))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

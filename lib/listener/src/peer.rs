@@ -1,0 +1,67 @@
+//! The client of a connection, and the facts in its certificate.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+use muster_api::users::ROOT;
+use muster_secret::GENERATION;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+use x509_cert::der::oid::db::rfc4519::CN;
+
+/// The other end of a connection.
+#[derive(Debug, Clone, Default)]
+pub struct Peer {
+    /// Its address.
+    pub address: Option<SocketAddr>,
+    /// The common name in its certificate, which has been verified.
+    pub name: Option<String>,
+    /// The generation of the user, if the certificate is that of a profile.
+    pub generation: Option<u64>,
+    /// The common name of the authority that has signed the certificate.
+    pub(crate) issuer: Option<String>,
+    /// Why the client may use only health checks.
+    pub missing_credential: Option<&'static str>,
+    is_trusted: Cell<bool>,
+}
+
+impl Peer {
+    pub(crate) fn new(address: Option<SocketAddr>) -> Self {
+        Self { address, ..Self::default() }
+    }
+
+    /// Takes the facts of a verified certificate.
+    pub(crate) fn read_certificate(&mut self, der: &[u8]) {
+        let Ok(certificate) = Certificate::from_der(der) else { return };
+        let subject = certificate.tbs_certificate().subject();
+        if subject.iter().filter(|attribute| attribute.oid == CN).count() > 1 {
+            self.missing_credential =
+                Some("the certificate has several common names; sign one that names only its user");
+            return;
+        }
+        let issuer = certificate.tbs_certificate().issuer();
+        let [name, unit, issuer] = [subject.common_name(), subject.organization_unit(), issuer.common_name()]
+            .map(|attribute| attribute.ok().flatten().map(|text| text.value().into_owned()));
+        let generation = unit.as_deref().and_then(|unit| unit.strip_prefix(GENERATION));
+        self.generation = generation.map(|digits| u64::from_str_radix(digits, 16).unwrap_or(0));
+        self.name = name;
+        self.issuer = issuer;
+    }
+
+    /// Whether the certificate alone makes the client root, as it does for holders of the secret. A profile may have been
+    /// revoked, so it does not count.
+    pub fn is_root(&self) -> bool {
+        self.name.as_deref() == Some(ROOT) && self.generation.is_none()
+    }
+
+    /// Notes that a request on this connection had all credentials that the server needs. Until then, the connection
+    /// may have only a few calls, and a full server closes it first.
+    pub fn trust(&self) {
+        self.is_trusted.set(true);
+    }
+
+    /// Whether [`Self::trust`] was called.
+    pub fn is_trusted(&self) -> bool {
+        self.is_trusted.get()
+    }
+}

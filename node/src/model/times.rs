@@ -1,0 +1,77 @@
+//! Finds the revision for a time of day, from the times that the leaders have noted.
+//!
+//! ```text
+//! second     100   103   104
+//! revision     7     9    12       at the start of second 103, the store was at revision 7
+//! ```
+
+use muster_api::time::Time;
+
+/// Why no single revision belongs to a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say it")]
+pub enum UnknownTime {
+    #[error("this time lies in the future")]
+    Future,
+    #[error("this time is before the history, whose times begin after {0}")]
+    TooEarly(Time),
+    #[error("this time is ambiguous, because the leader's clock went back over it; use a revision")]
+    Ambiguous,
+    #[error("the history has no times yet, because releases before 3.8 noted none; use a revision")]
+    NoTimes,
+}
+
+/// A search for the revision at the start of a second.
+#[derive(Debug)]
+pub struct TimeSearch {
+    wanted: u64,
+    result: Result<u64, UnknownTime>,
+}
+
+impl TimeSearch {
+    /// `wanted` counts the seconds since 1970.
+    pub fn new(wanted: u64) -> Self {
+        Self { wanted, result: Err(UnknownTime::NoTimes) }
+    }
+
+    /// Takes the fact that the store was at a revision during a second. The newest revision comes first.
+    pub fn note(&mut self, second: u64, revision: u64) {
+        let is_earlier = second < self.wanted;
+        self.result = match (self.result, is_earlier) {
+            (Ok(found), true) => Ok(found),
+            (Ok(_), false) | (Err(UnknownTime::Ambiguous), _) => Err(UnknownTime::Ambiguous),
+            (Err(_), true) => Ok(revision),
+            (Err(_), false) => Err(UnknownTime::TooEarly(Time::At(second))),
+        };
+    }
+
+    /// The revision, after all facts were noted.
+    pub fn finish(self) -> Result<u64, UnknownTime> {
+        self.result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find(wanted: u64, facts: &[(u64, u64)]) -> Result<u64, UnknownTime> {
+        let mut search = TimeSearch::new(wanted);
+        facts.iter().rev().for_each(|(second, revision)| search.note(*second, *revision));
+        search.finish()
+    }
+
+    #[test]
+    fn a_time_means_the_last_revision_before_it() {
+        let facts = [(100, 7), (103, 9), (104, 12)];
+        assert_eq!([101, 103, 104, 105].map(|wanted| find(wanted, &facts).unwrap()), [7, 7, 9, 12]);
+        assert_eq!(find(100, &facts), Err(UnknownTime::TooEarly(Time::At(100))));
+        assert_eq!(find(100, &[]), Err(UnknownTime::NoTimes));
+    }
+
+    #[test]
+    fn only_the_times_that_came_twice_are_ambiguous() {
+        let facts = [(100, 7), (110, 9), (105, 12), (120, 13)];
+        assert_eq!([105, 106, 111].map(|wanted| find(wanted, &facts)), [Ok(7), Err(UnknownTime::Ambiguous), Ok(12)]);
+    }
+}

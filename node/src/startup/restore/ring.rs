@@ -1,0 +1,94 @@
+//! Restores the keys of the ring: it creates a new ring, whose only member writes each value anew.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use muster_api::backup::{RingRecord, RingSibling};
+use muster_cluster::world;
+use muster_ring_core::plan::{self, Outlook};
+use muster_ring_core::record::timestamp;
+use muster_ring_core::{Actor, Layout, Metadata, Record, Seen, Write};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::LOADED;
+use crate::model::ClusterOperation;
+use crate::service::ring::{COPIES, clock};
+use crate::storage::ring::{RingKey, RingMember};
+use crate::storage::state::{StateChange, StateEntry};
+use crate::storage::{Position, Storage};
+
+/// The restore waits for the disk after 1 MiB of records, or 1,024 short ones.
+const BATCH_BYTES: usize = 1 << 20;
+const MIN_RECORD_BYTES: usize = 1 << 10;
+
+/// Adds the ring to a storage that has the items of `/kv`.
+pub(super) fn load(
+    storage: &Storage,
+    cluster: Uuid,
+    node: Uuid,
+    name: &str,
+    records: impl Iterator<Item = io::Result<RingRecord>>,
+) -> Result<(), Box<dyn Error>> {
+    let outlook = Outlook {
+        cluster,
+        leader: node,
+        copies: COPIES,
+        wanted: [(node, String::new())].into(),
+        names: [(node, name.to_owned())].into(),
+        ..Outlook::default()
+    };
+    let layout = create_layout(storage, &outlook)?;
+    let number = layout.number(node).ok_or("the new ring lacks this node")?;
+    let member = RingMember { ring: layout.ring, number, succeeds: None, promised: 0 };
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let store = storage.open_ring(member, Instant::now(), Arc::default()).await?;
+        let mut merges = Vec::new();
+        let mut bytes = 0;
+        for record in records {
+            let RingRecord { key, siblings } = record?;
+            let record = rewritten(siblings);
+            bytes += MIN_RECORD_BYTES.max(record.size());
+            merges.push(store.merge(RingKey::new(layout.hash(&key), &key), &record)?);
+            if bytes >= BATCH_BYTES {
+                futures_util::future::try_join_all(merges.drain(..)).await?;
+                bytes = 0;
+            }
+        }
+        futures_util::future::try_join_all(merges).await?;
+        store.close().await;
+        Ok(())
+    })
+}
+
+fn create_layout(storage: &Storage, outlook: &Outlook) -> Result<Arc<Layout>, Box<dyn Error>> {
+    let empty = Layout { ring: world::uuid(), ..Layout::default() };
+    let change = plan::next_change(&empty, outlook).ok_or("the new ring has no layout")?;
+    let writes = [ClusterOperation::ChangeLayout { change }.into()].into();
+    let position = Position { index: LOADED.index + 1, ..LOADED };
+    storage.state().apply(&[StateEntry { position, change: StateChange::Writes { stamp_ms: 0, writes } }])?;
+    storage.state().persist()?;
+    Ok(storage.state().layout().borrow().clone())
+}
+
+/// Each sibling gets an actor that no node has. A merge has no limit for siblings, and neither had the backup.
+fn rewritten(siblings: Vec<RingSibling>) -> Record {
+    let now = clock();
+    let mut all = Record::default();
+    for (index, RingSibling { value, content_type, expires_ms }) in (0..).zip(siblings) {
+        let mut one = Record::default();
+        // An empty record has room.
+        let _: Result<_, _> = one.write(Write {
+            id: world::uuid().as_u64_pair().1,
+            is_repeated: false,
+            actor: Actor::new(u32::MAX, index),
+            now,
+            seen: Seen::Through(Default::default()),
+            value,
+            metadata: Metadata { content_type, expires: expires_ms.map(timestamp) },
+        });
+        all.merge(&one);
+    }
+    all
+}

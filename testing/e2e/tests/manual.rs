@@ -1,0 +1,39 @@
+//! Runs the `console` blocks of pages of the manual.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use muster_e2e::{Cluster, binaries};
+use tokio::process::Command;
+
+/// Runs a page of `docs/operations` in an empty folder, against a cluster.
+async fn run(page: &str, endpoint: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
+        .arg(format!("{}/../../docs/operations/{page}.md", env!("CARGO_MANIFEST_DIR")))
+        .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
+        .env("MUSTER_ENDPOINT", endpoint)
+        .env("MUSTER_NO_DISCOVERY", "true")
+        .current_dir(&folder)
+        .output()
+        .await
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn undo() {
+    run("undo", &Cluster::start(1).await.endpoint(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn backup() {
+    run("backup", &Cluster::start(1).await.endpoint(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and the ports 8150 and 8151"]
+async fn secret() {
+    run("secret", "").await;
+}

@@ -1,0 +1,125 @@
+//! Reads at a time, `muster revert`, `muster export` and `muster import FILE`.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use muster_api::time::Time;
+use muster_client::Client;
+use muster_e2e::cli::{muster, muster_reading};
+use muster_e2e::cluster::SOON;
+use muster_e2e::{Cluster, Plan, binaries, eventually};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+
+/// Waits until all writes so far are in an earlier second.
+async fn next_second(client: &Client) {
+    let now = Some("0s".parse::<Time>().unwrap());
+    eventually("the second is over", SOON, async || {
+        client.revision_at(now).await.ok().filter(|at| *at == client.revision())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_finds_the_state_before_it() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let before = client.put("a", "old").await.unwrap().revision;
+    next_second(&client).await;
+    let deleted = client.delete("a").await.unwrap().revision;
+    let time = client.history("a", None).await.unwrap().events[0].time.clone().unwrap();
+    let read = |path, time: &str| cluster.http.get(cluster.nodes[0].url(path)).query("time", time);
+    let found = read("/kv/a", &time).ok().await;
+    assert_eq!((found.text(), found.needs("muster-read-revision").parse()), ("old".to_owned(), Ok(before)));
+    assert_eq!(read("/kv", &time).ok().await.json::<muster_api::kv::Page>().revision, before);
+
+    client.compact(deleted).await.unwrap();
+    for (time, why) in [(&*time, "before the history"), ("2999-01-01T00:00Z", "future"), ("09:30", "ambiguous")] {
+        assert!(read("/kv/a", time).expect(400).await.error().message.contains(why), "{time}");
+        let refused = muster(&["-e", &cluster.endpoint(0), "revert", "", "--yes", "--to", time]).await;
+        assert!(refused.status != Some(0) && refused.err.contains(why), "{refused:?}");
+    }
+    assert_eq!(client.revision_at(None).await, Ok(deleted));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
+    let cluster = Plan::new(1).args(&["--max-txn-ops", "4"]).start().await;
+    let client = cluster.client();
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    for key in ["p/changed", "p/deleted", "p/raced", "p/same", "q"] {
+        client.put(key, "old").content_type("text/old").await.unwrap();
+    }
+    let target = client.put("p/leased", "old").lease(lease).await.unwrap().revision.to_string();
+    client.revoke(lease).await.unwrap();
+    client.delete("p/deleted").await.unwrap();
+    for key in ["p/changed", "p/created", "p/raced", "q"] {
+        client.put(key, "new").await.unwrap();
+    }
+    let args = ["-e", &cluster.endpoint(0), "revert", "p/", "--to", &target];
+    assert!(muster_reading(&args, b"no\n").await.exits(1).out.contains("2 to create, 2 to change, 1 to delete"));
+
+    let mut command = Command::new(binaries::program("muster"));
+    let mut revert =
+        command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut questions = BufReader::new(revert.stderr.take().unwrap()).lines();
+    while !questions.next_line().await.unwrap().unwrap().contains("yes or no") {}
+    client.put("p/raced", "later").await.unwrap();
+    revert.stdin.take().unwrap().write_all(b"yes\n").await.unwrap();
+    let output = revert.wait_with_output().await.unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(4), "{text}");
+    assert!(text.contains("p/leased alone: its lease") && text.contains("p/raced alone: it has changed"), "{text}");
+    let listed = muster(&["-e", &cluster.endpoint(0), "list", "-o", "plain"]).await.out;
+    assert_eq!(listed, "p/changed\told\np/deleted\told\np/raced\tlater\np/same\told\nq\tnew\n");
+    assert_eq!(client.get("p/deleted").await.unwrap().unwrap().content_type.unwrap(), "text/old");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_large_revert_does_not_push_its_source_out() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let url = cluster.endpoint(0);
+    // The delete takes about 20 MiB of history, and so does the revert.
+    client.set_config("history_size", "30MiB").await.unwrap();
+    let line = |number| format!("{{\"key\":\"k/{number}\",\"value\":\"{number:0160}\"}}\n");
+    muster_reading(&["-e", &url, "import", "-"], (0..100_000).map(line).collect::<String>().as_bytes()).await.exits(0);
+    let before = muster(&["-e", &url, "export"]).await.exits(0).out;
+    let target = (client.delete_prefix("k/").await.unwrap().revision - 1).to_string();
+    let revert = ["-e", &url, "revert", "k/", "--yes", "--to", &target];
+    assert!(muster(&revert).await.exits(0).out.contains("reverted 100000 keys"));
+    assert!(muster(&["-e", &url, "export"]).await.exits(0).out == before);
+    assert!(muster(&revert).await.exits(0).out.contains("0 to create, 0 to change, 0 to delete"));
+    assert!(cluster.status(0).await.disk.history_bytes > 30 << 20, "the limit was not reached");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_moves_a_prefix_of_either_keyspace() {
+    let (source, target) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let client = source.client();
+    client.put(b"p/\xff\n", [0, 255]).content_type("image/png").await.unwrap();
+    client.put("other", "").await.unwrap();
+    for value in ["first", "second"] {
+        client.ring().put("p/cart", value).content_type("text/cart").context("none").await.unwrap();
+    }
+    for flags in [&[][..], &["--ring"]] {
+        let export = async |cluster: &Cluster, prefix| {
+            muster(&[&["-e", &cluster.endpoint(0), "export", prefix], flags].concat()).await.exits(0).out
+        };
+        let import =
+            async |file: &str| muster_reading(&["-e", &target.endpoint(0), "import", "-"], file.as_bytes()).await;
+        let file = export(&source, "p/").await;
+        assert_eq!(file.lines().count(), 3);
+        import(&file[..file.len() - 5]).await.exits(1);
+        assert_eq!(export(&target, "").await.lines().count(), 2);
+        for _ in 0..2 {
+            import(&file).await.exits(0);
+            assert_eq!(export(&target, "").await, file);
+        }
+    }
+    let moved = target.client().get(b"p/\xff\n").await.unwrap().unwrap();
+    assert_eq!((&moved.value[..], moved.content_type.as_deref()), (&[0, 255][..], Some("image/png")));
+    assert_eq!(target.client().ring().get("p/cart").siblings().await.unwrap().len(), 2);
+}
