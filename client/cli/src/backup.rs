@@ -68,7 +68,7 @@ pub(crate) struct Restore {
     /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
     file: PathBuf,
 
-    /// Leave out the ring, because it is too large for one node. `muster import FILE` adds it later
+    /// Leave out the ring, because it is too large for one node. `muster import --ring FILE` adds it later
     #[arg(long)]
     without_ring: bool,
 

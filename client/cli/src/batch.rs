@@ -7,6 +7,8 @@ use muster_client::api::txn::{Condition, Operation, Put};
 use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Error};
 
+use crate::failure::Failure;
+
 /// The limits of a transaction on a node with default settings.
 const MAX_WRITES: usize = 128;
 const MAX_BYTES: usize = 1 << 20;
@@ -45,7 +47,7 @@ impl Batch {
     }
 
     /// Sends the writes in order, and returns the keys that were skipped.
-    pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, Skipped)>, Error> {
+    pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, Skipped)>, Failure> {
         use ErrorCode::{BadRequest, Conflict, NotFound, TooLarge};
         let writes = std::mem::take(self).writes;
         let mut skipped = Vec::new();
@@ -63,7 +65,7 @@ impl Batch {
                 Err(Error::Refused { code: Conflict | NotFound, .. }) if first.has_lease() => {
                     skipped.push((first.key.clone(), Skipped::LeaseEnded));
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(Failure::from(error).after(&format!("it stopped at the key {:?}", first.key))),
             }
         }
         Ok(skipped)

@@ -10,7 +10,7 @@ use std::time::Instant;
 use clap::Args;
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, RETENTION_PAUSE, Value};
-use muster_client::api::lease::LOCKS;
+use muster_client::api::lease::lock_of;
 use muster_client::api::time::{Time, TimeError};
 use muster_client::api::txn::{Condition, Put};
 use muster_client::http::{Entry, List};
@@ -231,9 +231,8 @@ impl Differences {
             let old = self.old.take(&key).await?;
             let present = self.present.take(&key).await?;
             // A reverted lock would have two holders.
-            if old.as_ref().map(content) != present.as_ref().map(content)
-                && !key.as_bytes().starts_with(LOCKS.as_bytes())
-            {
+            let is_lock = old.iter().chain(&present).any(|entry| lock_of(key.as_bytes(), entry.lease).is_some());
+            if old.as_ref().map(content) != present.as_ref().map(content) && !is_lock {
                 return Ok(Some(Difference { key, old, present }));
             }
         }

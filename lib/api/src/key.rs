@@ -56,6 +56,12 @@ impl Key {
         }
     }
 
+    /// Checks a key that is not part of a path. It may be any key that etcd's API can write: 1 to [`MAX_STORED_KEY`] bytes.
+    pub fn stored(key: impl Into<Self>) -> Result<Self, KeyError> {
+        let key = key.into();
+        if (1..=MAX_STORED_KEY).contains(&key.as_bytes().len()) { Ok(key) } else { Self::new(key) }
+    }
+
     /// Decodes and checks a key from the raw path after `/kv/`, without any normalisation.
     pub fn from_path(raw: &str) -> Result<Self, KeyError> {
         let mut rest = raw.bytes();

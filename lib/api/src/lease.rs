@@ -147,3 +147,21 @@ pub struct Holder {
 pub fn lock_prefix(name: &Key) -> String {
     format!("{LOCKS}{}/", name.to_path())
 }
+
+/// If a key holds a lock or waits for it, returns the prefix of that lock's keys.
+///
+/// Such a key ends with a slash and the id of its lease. That also holds for the locks and elections of etcd's clients.
+///
+/// ```
+/// use muster_api::lease::lock_of;
+///
+/// assert_eq!(lock_of(b"jobs/nightly/2a", "2a".parse().ok()), Some(&b"jobs/nightly/"[..]));
+/// assert_eq!(lock_of(b"jobs/nightly/2a", "2b".parse().ok()), None);
+/// ```
+pub fn lock_of(key: &[u8], lease: Option<LeaseId>) -> Option<&[u8]> {
+    let id = lease?.0.get();
+    let (prefix, digits) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
+    // etcd's clients write the id with a sign.
+    let named = i128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+    (named == i128::from(id) || named == i128::from(id.cast_signed())).then_some(prefix)
+}

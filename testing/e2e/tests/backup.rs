@@ -372,7 +372,7 @@ async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
         }
         muster(&["-e", &restored.endpoint(0), "wait", "safe-to-stop"]).await.exits(0);
         if is_imported {
-            muster_reading(&["-e", &restored.endpoint(0), "import", "-"], &backup).await.exits(0);
+            muster_reading(&["-e", &restored.endpoint(0), "import", "--ring", "-"], &backup).await.exits(0);
         }
         let there = restored.everything(0, "load").await;
         assert!(before.acked().all(|write| there.contains_key(&write.key)));

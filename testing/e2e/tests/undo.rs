@@ -8,7 +8,7 @@ use muster_api::time::Time;
 use muster_client::Client;
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, binaries, eventually};
+use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
@@ -122,4 +122,21 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
     let moved = target.client().get(b"p/\xff\n").await.unwrap().unwrap();
     assert_eq!((&moved.value[..], moved.content_type.as_deref()), (&[0, 255][..], Some("image/png")));
     assert_eq!(target.client().ring().get("p/cart").siblings().await.unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let url = cluster.endpoint(0);
+    let etcd = etcd::connect(&url).await.unwrap();
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let long_key = format!("p/{}", "k".repeat(2_000));
+    etcd::put(&etcd, &long_key, &"v".repeat(1_200_000), 0).await;
+    client.put(format!("p/lock/{:x}", lease.0), "").lease(lease).await.unwrap();
+    assert!(!muster(&["-e", &url, "export"]).await.exits(0).out.contains("p/lock"));
+    let target = client.delete_prefix("p/").await.unwrap().revision - 1;
+
+    muster(&["-e", &url, "revert", "p/", "--yes", "--to", &target.to_string()]).await.exits(0);
+    assert_eq!(muster(&["-e", &url, "list", "--keys", "-o", "plain"]).await.line(), long_key);
 }

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use lines::{Content, KeyLine, LineWriter, expiry_in};
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
-use muster_client::api::lease::LeaseId;
+use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::users::Space;
 use muster_client::http::{Entry, RingEntry};
 use muster_client::{Client, Error};
@@ -60,8 +60,10 @@ impl Export {
             pages = pages.revision(revision);
         }
         let mut progress = Progress::of_keys("exporting", None);
-        while let Some(page) = pages.next_page().await? {
+        while let Some(mut page) = pages.next_page().await? {
             progress.advance(page.len());
+            // No client could release the copy of a lock.
+            page.retain(|entry| lock_of(entry.key.as_bytes(), entry.lease).is_none());
             let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
             let ends = stream::iter(leases).map(|lease| end_of(client, lease)).buffered(AT_ONCE);
             let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;

@@ -60,7 +60,13 @@ fn open(path: &Path, to_ring: bool) -> io::Result<Source> {
     }
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
-    if is_backup { open_backup(file) } else { open_export(file, to_ring) }
+    match (is_backup, to_ring) {
+        (false, _) => open_export(file, to_ring),
+        (true, true) => open_backup(file),
+        (true, false) => {
+            Err(io::Error::other("it is a backup; use `muster restore`, or add --ring to import only its ring"))
+        }
+    }
 }
 
 /// Copies a stream into a temporary file.
@@ -86,12 +92,12 @@ fn open_export(mut file: File, to_ring: bool) -> io::Result<Source> {
 }
 
 fn check(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Error>> {
-    let key = Key::new(&line.key)?;
+    let key = Key::stored(&line.key)?;
     match keyspace {
         _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("it has no `value`".into()),
         Space::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
         Space::Kv => Ok(()),
-        Space::Ring => Ok(key.to_str().map(drop)?),
+        Space::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
     }
 }
 

@@ -58,7 +58,7 @@ const LEASE_CHECK: Duration = Duration::from_secs(2);
   muster import config.jsonl
   muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]
 pub(crate) struct Import {
-    /// A file from `muster export`, or - for standard input. Of a backup, only the ring is imported
+    /// A file from `muster export`, or - for standard input. With --ring, it may also be a backup
     #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["from_etcd", "follow", "replace"])]
     file: Option<PathBuf>,
 

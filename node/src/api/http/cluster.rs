@@ -208,7 +208,7 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
     let timeout = query.timeout()?;
     query.finish()?;
     let begun = app.admin.backup(with_ring, timeout);
-    let (revision, pieces) = caller.audit("make a backup", begun).await?;
+    let (revision, pieces) = caller.audit("begin a backup", begun).await?;
     app.gate.allow(&caller, Level::Root)?;
     let app = app.clone();
     let pieces = pieces.map(move |piece| {

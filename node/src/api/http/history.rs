@@ -99,7 +99,8 @@ pub(super) async fn revision(app: &AppState, request: &HttpRequest) -> Result<Ht
 
 /// Keep the whole history for the next hour.
 ///
-/// Only free disk space and explicit compactions limit the history meanwhile. `muster revert` uses this call.
+/// Meanwhile, the history may grow to four times its size, and explicit compactions still apply.
+/// `muster revert` uses this call.
 #[cfg_attr(test, utoipa::path(
     post, path = "/retention/pause", tag = "kv", operation_id = "pauseRetention",
     params(params::Timeout),

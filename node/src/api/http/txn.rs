@@ -36,7 +36,8 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let (body, _share) = body::read(app, request, payload, longest).await?;
     // An empty body is not the empty transaction: the client's pipeline may have failed.
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
-    let txn = Arc::new(checked(given, app.limits)?);
+    // A revert must be able to write what etcd's API has written.
+    let txn = Arc::new(checked(given, app.etcd_limits)?);
     let operation = Operation::Txn(txn.clone());
     app.gate.allow_operation(&caller(request), &operation)?;
     let origin = options.origin(request, &operation)?;
@@ -114,7 +115,11 @@ fn step(operation: json::Operation, max_value: usize) -> Result<Step, ApiError> 
             }
             let content_type = content_type.map(|text| kv::checked_content_type(text.as_bytes())).transpose()?;
             let lifetime = lease::lifetime(ttl.map(|ttl| ttl.0), lease)?;
-            Step::Put(Put { content_type: content_type.map(Into::into), lifetime, ..Put::new(Key::new(key)?, value) })
+            Step::Put(Put {
+                content_type: content_type.map(Into::into),
+                lifetime,
+                ..Put::new(Key::stored(key)?, value)
+            })
         }
         json::Operation::Delete { key } => Step::Delete(one(key)?),
         json::Operation::DeletePrefix { prefix, all } => {
@@ -132,7 +137,7 @@ fn step(operation: json::Operation, max_value: usize) -> Result<Step, ApiError> 
 }
 
 fn one(key: Key) -> Result<Keys, ApiError> {
-    Ok(Keys::One(Key::new(key)?.into()))
+    Ok(Keys::One(Key::stored(key)?.into()))
 }
 
 /// The bytes that a body gives as `value` or as `text`.

@@ -22,6 +22,10 @@ const GRACE: usize = 2;
 /// A compaction by age drops at least a hundredth of `history_keep`, so that few entries are needed.
 const STEPS: u32 = 100;
 
+/// During a revert, the history may have four times its size. A revert writes about as much as the changes that it
+/// undoes, and any user who may write can begin one.
+const PAUSED_SIZE: u64 = 4;
+
 /// When this node had which revision. After a start it knows nothing earlier, which only keeps the history longer.
 #[derive(Debug, Default)]
 struct Ages(VecDeque<(Instant, u64)>);
@@ -64,7 +68,7 @@ pub(super) async fn run(
         let disk = *disk.borrow();
         let configuration = view.configuration().borrow().clone();
         let is_paused = settings::is_retention_paused(&configuration, now.stamp_ms);
-        let size = if is_paused { u64::MAX } else { settings::history_size(&configuration) };
+        let size = settings::history_size(&configuration).saturating_mul(if is_paused { PAUSED_SIZE } else { 1 });
         state.limit_history(limit(size, state.history_bytes(), &disk));
         let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
