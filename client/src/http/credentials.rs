@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_common::tls::{self, ANY_SERVER, FileError, Issuer, Renewing};
+use muster_common::tls::{self, ANY_SERVER, AUTHORITY_PREFIX, FileError, Issuer, Renewing};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
@@ -55,11 +55,10 @@ impl Credentials {
     /// # Errors
     /// When a file cannot be used.
     pub fn tls(&self) -> Result<ClientConfig, FileError> {
-        let authorities = self.ca.clone().map(|path| {
-            Renewing::new(vec![path.clone()], move || {
-                verifier(tls::authorities(&path)?).map_err(|e| FileError::of(&path, e))
-            })
-        });
+        let authorities = self
+            .ca
+            .clone()
+            .map(|path| Renewing::new(vec![path.clone()], move || tls::authorities(&path).map(Arc::unwrap_or_clone)));
         let verifier = Verifier {
             authorities: authorities.transpose()?,
             issuer: self.issuer.clone(),
@@ -141,6 +140,12 @@ fn verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rust
     WebPkiServerVerifier::builder_with_provider(roots, tls::provider()).build().map_err(none)
 }
 
+/// The authorities that may sign [`ANY_SERVER`]. A company's authority might sign that name for any of its users.
+fn of_secrets(all: &RootCertStore) -> Arc<RootCertStore> {
+    let roots = all.roots.iter().filter(|root| String::from_utf8_lossy(&root.subject).contains(AUTHORITY_PREFIX));
+    Arc::new(roots.cloned().collect())
+}
+
 /// The system's authorities. They are read for the first connection that needs them, because that takes milliseconds.
 static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
@@ -152,7 +157,7 @@ static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = Lazy
 #[derive(Debug)]
 struct Verifier {
     /// `None`: those of the system.
-    authorities: Option<Renewing<Arc<WebPkiServerVerifier>>>,
+    authorities: Option<Renewing<RootCertStore>>,
     issuer: Option<Arc<dyn Issuer>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -166,20 +171,22 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verify = |verifier: &WebPkiServerVerifier| {
-            verifier.verify_server_cert(certificate, chain, name, ocsp, now).or_else(|error| {
+        let verify_name =
+            |roots, name: &ServerName<'_>| verifier(roots)?.verify_server_cert(certificate, chain, name, ocsp, now);
+        let verify = |roots: Arc<RootCertStore>| {
+            verify_name(roots.clone(), name).or_else(|error| {
                 let Ok(any) = ServerName::try_from(ANY_SERVER) else { return Err(error) };
-                verifier.verify_server_cert(certificate, chain, &any, ocsp, now).map_err(|_| error)
+                verify_name(of_secrets(&roots), &any).map_err(|_| error)
             })
         };
         let by_authorities = || match &self.authorities {
-            Some(given) => verify(&given.current()),
+            Some(given) => verify(given.current()),
             None => SYSTEM.clone()?.verify_server_cert(certificate, chain, name, ocsp, now),
         };
         let Some(issuer) = &self.issuer else { return by_authorities() };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(issuer.authorities());
-        match verify(&*verifier(Arc::new(roots))?) {
+        match verify(Arc::new(roots)) {
             Err(_) if self.authorities.is_some() => by_authorities(),
             by_secret => by_secret,
         }

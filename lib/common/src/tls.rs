@@ -18,6 +18,9 @@ const CHECK: Duration = Duration::from_secs(1);
 /// clients accept it for any address, which a proxy or a published port may have changed.
 pub const ANY_SERVER: &str = "server.muster.invalid";
 
+/// The name of a secret's authority begins with this.
+pub const AUTHORITY_PREFIX: &str = "Muster authority ";
+
 /// Makes the certificates of a client on demand.
 pub trait Issuer: fmt::Debug + Send + Sync {
     /// The authorities that the client trusts.

@@ -22,6 +22,7 @@ pub struct Peer {
     pub(crate) issuer: Option<String>,
     /// Why the client may use only health checks.
     pub missing_credential: Option<&'static str>,
+    pub(crate) has_tls: bool,
     is_trusted: Cell<bool>,
 }
 

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use muster_common::rare::RareWarning;
-use muster_common::tls::{self, FileError, Renewing};
+use muster_common::tls::{self, AUTHORITY_PREFIX, FileError, Renewing};
 use muster_secret::{Authority, SecretFile, Secrets};
 use parking_lot::Mutex;
 use rustls::server::WebPkiClientVerifier;
@@ -242,6 +242,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
                 .log(format!("no TLS with the client at {client}: {}", tls::explained(&error.to_string())));
         }
     })?;
+    peer.has_tls = true;
     match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
         Some(certificate) => peer.read_certificate(certificate),
         None => peer.missing_credential = tls.needs_certificate.then_some("this server needs a client certificate"),
@@ -249,15 +250,16 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
     Ok((Either::Right(Box::new(stream)), peer))
 }
 
-/// Waits until a rotation has removed the secret that signed a client's certificate.
+/// Waits until a rotation has removed the secret that signed a client's certificate, or has begun to demand TLS.
 pub(crate) async fn revoked(tls: Option<&Tls>, peer: &Peer) {
-    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(Authority::PREFIX));
-    let Some((tls, issuer)) = tls.filter(|tls| tls.secret.is_some()).zip(issuer) else {
+    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(AUTHORITY_PREFIX));
+    let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
+    let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {
         return std::future::pending().await;
     };
     loop {
         tokio::time::sleep(REVOCATION_CHECK).await;
-        if !tls.has_authority(issuer) {
+        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_authority(issuer)) {
             return;
         }
     }

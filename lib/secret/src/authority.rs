@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use muster_api::users::ROOT;
 use muster_cluster::keyring::{Key, KeyName};
-use muster_common::tls::{self, ANY_SERVER};
+use muster_common::tls::{self, ANY_SERVER, AUTHORITY_PREFIX};
 use p256::pkcs8::EncodePrivateKey;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{
@@ -38,9 +38,6 @@ pub struct Issued {
 }
 
 impl Authority {
-    /// Its name begins with this.
-    pub const PREFIX: &str = "Muster authority ";
-
     pub(crate) fn derive(secret: &Key) -> Result<Self, String> {
         let derive = || {
             let mut params = CertificateParams::default();
@@ -109,7 +106,7 @@ impl Authority {
 }
 
 fn name_of(secret: KeyName) -> String {
-    format!("{}{secret}", Authority::PREFIX)
+    format!("{AUTHORITY_PREFIX}{secret}")
 }
 
 /// P-256, because browsers do not accept Ed25519. A change here would end all profiles.

@@ -163,7 +163,7 @@ impl Gate {
         Self {
             users: keyspace.users(),
             keyspace,
-            logins: Logins::new(),
+            logins: Logins::new(tls.as_ref().and_then(Tls::secret).cloned()),
             guesses: Guesses::default(),
             failures: AtomicU64::new(0),
             tls,

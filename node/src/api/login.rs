@@ -4,6 +4,8 @@
 //! token = base64(u64 end in seconds since 1970 with a bit for sliding expiry, name) . base64(HMAC-SHA-256 of that, with the user's secret)
 //! ```
 //!
+//! With `--secret`, the signature also covers the cluster's secret. So a stolen backup or disk yields no token.
+//!
 //! Every node can check a token without asking another one. A node remembers credentials for five minutes after their
 //! last use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
 
@@ -13,8 +15,10 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use muster_cluster::keyring::Entry;
 use muster_cluster::world;
 use muster_listener::{Budget, Consumer, Remote, Share};
+use muster_secret::SecretFile;
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -49,6 +53,7 @@ pub(super) struct Logins {
     /// Logins and their expiry times. The key is a keyed hash of the credentials, so that memory holds no password.
     remembered: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
     pepper: hmac::Key,
+    secret: Option<SecretFile>,
     /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
     threads: Arc<Semaphore>,
     thread_count: usize,
@@ -68,20 +73,13 @@ impl Login {
     pub(super) fn author(&self) -> Author {
         Author::Login { name: self.name.to_string(), fingerprint: fingerprint(&self.signer) }
     }
-
-    /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.
-    pub(super) fn token(&self, ttl: Duration, slides: bool) -> String {
-        let end = (world::wall_clock() + ttl).as_secs() << 1 | u64::from(slides);
-        let claim = [&end.to_be_bytes(), self.name.as_bytes()].concat();
-        let signature = hmac::sign(&hmac::Key::new(HMAC_SHA256, &self.signer), &claim);
-        format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
-    }
 }
 
 impl Logins {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(secret: Option<SecretFile>) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).max(1));
         Self {
+            secret,
             remembered: Mutex::default(),
             pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
             threads: Arc::new(Semaphore::new(threads)),
@@ -128,6 +126,26 @@ impl Logins {
         remembered.insert(hmac::sign(&self.pepper, credentials).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
     }
 
+    /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.
+    pub(super) fn token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
+        let end = (world::wall_clock() + ttl).as_secs() << 1 | u64::from(slides);
+        let claim = [&end.to_be_bytes(), login.name.as_bytes()].concat();
+        let signature = hmac::sign(&self.token_keys(&login.signer)[0], &claim);
+        format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
+    }
+
+    /// The key that signs a user's tokens. During a rotation, a second key follows that is also accepted.
+    fn token_keys(&self, signer: &[u8]) -> Vec<hmac::Key> {
+        let key = |entry: &Entry| match entry {
+            Entry::Plain => hmac::Key::new(HMAC_SHA256, signer),
+            Entry::Key(key) => hmac::Key::new(HMAC_SHA256, &[signer, key.secret()].concat()),
+        };
+        match &self.secret {
+            Some(file) => file.current().keyring().entries().iter().map(key).collect(),
+            None => vec![key(&Entry::Plain)],
+        }
+    }
+
     /// The user of a valid token, which may follow `Bearer`.
     pub(super) fn check_token(&self, credentials: &[u8], users: &Users) -> Option<Login> {
         let token = after_scheme(credentials, "Bearer ").unwrap_or(credentials);
@@ -138,7 +156,7 @@ impl Logins {
         let end = u64::from_be_bytes(*end);
         let name = str::from_utf8(name).ok()?;
         let signer = users.users.get(name)?.secrets.signer;
-        hmac::verify(&hmac::Key::new(HMAC_SHA256, &signer), &claim, &signature).ok()?;
+        self.token_keys(&signer).iter().find(|key| hmac::verify(key, &claim, &signature).is_ok())?;
         let expires = end >> 1;
         let slides = end & 1 == 1;
         if world::wall_clock().as_secs() > expires {
@@ -254,4 +272,24 @@ pub(super) fn given_hash(text: &str) -> Result<String, Denial> {
     let is_valid = |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= MAX_COST);
     hash.filter(is_valid)
         .ok_or(Denial::Invalid("`hashedPassword` must be a bcrypt hash with a cost of at most 14, in base64"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::users::{Secrets, UserChange};
+
+    #[test]
+    fn the_users_of_a_backup_alone_sign_no_token() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, muster_secret::Secrets::generate(false).unwrap().to_text()).unwrap();
+        let node = Logins::new(Some(SecretFile::open(file.path()).unwrap()));
+        let secrets = Secrets::new(None);
+        let login = Login { name: "ann".into(), signer: secrets.signer, has_password: true };
+        let users = Users::default().changed(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
+        let accepts =
+            |from: &Logins| node.check_token(from.token(&login, REMEMBERED, false).as_bytes(), &users).is_some();
+        assert!(accepts(&node));
+        assert!(!accepts(&Logins::new(None)));
+    }
 }

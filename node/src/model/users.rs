@@ -92,6 +92,8 @@ pub enum UserChange {
     Allow(String, Permission),
     /// Takes the permission for exactly these keys from a role.
     Disallow(String, Space, Keys),
+    /// Replaces only the signer of a user, which ends its tokens and profiles. Since release 3.8.
+    LogOut(String, Secrets),
 }
 
 /// Why a change is refused. New variants go at the end.
@@ -139,7 +141,8 @@ impl Users {
 
     fn apply(&mut self, change: UserChange) -> Result<(), UserError> {
         use UserChange::{
-            AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, RevokeRole, SetPassword,
+            AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, LogOut, RevokeRole,
+            SetPassword,
         };
         match change {
             AddUser(name, _) | AddRole(name) if !(1..=MAX_NAME).contains(&name.len()) => {
@@ -160,6 +163,7 @@ impl Users {
                 self.users.remove(&name).ok_or(UserError::NoUser)?;
             }
             SetPassword(name, secrets) => self.user(&name)?.secrets = secrets,
+            LogOut(name, secrets) => self.user(&name)?.secrets.signer = secrets.signer,
             GrantRole(user, role) => {
                 let exists = role == ROOT || self.roles.contains_key(&role);
                 self.user(&user)?.roles.insert(exists.then_some(role).ok_or(UserError::NoRole)?);
@@ -284,6 +288,7 @@ impl fmt::Display for UserChange {
             Self::SetPassword(user, _) => write!(f, "set the password of {user:?}"),
             Self::GrantRole(user, role) => write!(f, "give the role {role:?} to {user:?}"),
             Self::RevokeRole(user, role) => write!(f, "take the role {role:?} from {user:?}"),
+            Self::LogOut(user, _) => write!(f, "revoke the profiles and tokens of {user:?}"),
             Self::AddRole(role) => write!(f, "add the role {role:?}"),
             Self::DeleteRole(role) => write!(f, "delete the role {role:?}"),
             Self::Allow(role, permission) => write!(f, "allow the role {role:?} to {}", permission.to_json()),

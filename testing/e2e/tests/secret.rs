@@ -107,7 +107,16 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
     rotate().await;
     assert!(site.as_root(&["doctor"]).await.exits(1).out.contains("half secured"));
     rotate().await;
-    assert!(!site.cluster.http.get(site.cluster.nodes[0].url("/kv")).send().await.unwrap().is_ok());
+    eventually("connections without TLS end", SOON, async || {
+        site.cluster
+            .http
+            .get(site.cluster.nodes[0].url("/kv"))
+            .send()
+            .await
+            .ok()
+            .filter(|answer| answer.text().contains("needs TLS"))
+    })
+    .await;
 
     site.as_root(&["user", "profile", "app", &site.file("old")]).await.exits(0);
     let old = Http::with(&Credentials::of_profile(site.file("old")));

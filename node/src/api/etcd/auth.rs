@@ -36,7 +36,7 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
         return Err(Status::AUTH_DISABLED);
     }
     let login = login.ok_or(Status::WRONG_PASSWORD)?;
-    Ok(AuthenticateResponse { header: call.now(), token: login.token(TOKEN_TTL, true) })
+    Ok(AuthenticateResponse { header: call.now(), token: call.app.gate.logins.token(&login, TOKEN_TTL, true) })
 }
 
 /// `UserGet`. Users may ask about themselves.

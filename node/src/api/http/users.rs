@@ -119,10 +119,8 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         Change::DeleteUser { user } => vec![UserChange::DeleteUser(user)],
         Change::SetPassword { user, password } => vec![UserChange::SetPassword(user, secrets(Some(password)).await?)],
         Change::LogOut { user } => {
-            // An outdated hash would bring an old password back.
-            app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
-            let hash = app.gate.users().users.get(&user).and_then(|user| user.secrets.hash.clone());
-            vec![UserChange::SetPassword(user, Secrets::new(hash))]
+            app.keyspace.require_3_8()?;
+            vec![UserChange::LogOut(user, Secrets::new(None))]
         }
         Change::GrantRole { user, role } => vec![UserChange::GrantRole(user, role)],
         Change::RevokeRole { user, role } => vec![UserChange::RevokeRole(user, role)],
@@ -154,7 +152,7 @@ pub(super) async fn login(app: &AppState, request: &HttpRequest, payload: Payloa
         return Err(ApiError::bad_request(format!("invalid `ttl` {ttl}: it must be 1s to {}", Span(MAX_TTL))));
     }
     match caller(request).with_password() {
-        Some(login) => Ok(answer::ok(&Token { token: login.token(ttl.0, false), ttl })),
+        Some(login) => Ok(answer::ok(&Token { token: app.gate.logins.token(login, ttl.0, false), ttl })),
         // A stolen token must not be able to renew itself.
         None if app.gate.is_enabled() => {
             Err(ApiError::new(ErrorCode::Forbidden, "a login needs a name and a password"))

@@ -68,11 +68,17 @@ impl Keyspace {
         self.change(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
     }
 
-    /// Keeps the whole history for this long, as far as the disks have room. Waits like [`Self::write`].
-    pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
+    /// Refuses a write that nodes of earlier releases could not apply.
+    pub(crate) fn require_3_8(&self) -> Result<(), WriteError> {
         if self.view.version() < ClusterVersion::V3_8 {
             return Err(WriteError::NotReady("not all nodes run release 3.8 or later".to_owned()));
         }
+        Ok(())
+    }
+
+    /// Keeps the whole history for this long, as far as the disks have room. Waits like [`Self::write`].
+    pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
+        self.require_3_8()?;
         let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);
         self.administer(pause, &Author::Node, Instant::now() + timeout).await
     }
