@@ -1,6 +1,7 @@
 //! Nodes on the command line: by name, by id, or by the start of an id.
 
 use muster_client::api::cluster::{Member, MemberState, Role};
+pub(crate) use muster_doctor::words::{called, short, state_text};
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -53,26 +54,6 @@ pub(crate) fn resolve<'a, T: Named>(text: &str, members: &'a [T]) -> Result<&'a 
             let ids = several.iter().map(|member| member.id().to_string()).collect::<Vec<_>>().join(", ");
             Err(Failure::new(Status::Usage, format!("`{text}` is ambiguous; write more of one of these ids: {ids}")))
         }
-    }
-}
-
-/// The first eight digits of an id, which suffice to tell a cluster's nodes apart.
-pub(crate) fn short(id: Uuid) -> String {
-    id.to_string().chars().take(8).collect()
-}
-
-/// The name of a member, or its short id if the name is unknown.
-pub(crate) fn called(id: Uuid, members: &[Member]) -> String {
-    let named = members.iter().find(|member| member.id == id).map(|member| member.name.clone());
-    named.filter(|name| !name.is_empty()).unwrap_or_else(|| short(id))
-}
-
-pub(crate) fn state_text(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Alive => "alive",
-        MemberState::Suspect => "suspect",
-        MemberState::Failed => "failed",
-        MemberState::Left => "left",
     }
 }
 

@@ -3,8 +3,8 @@
 //! Colours appear only on a terminal, and not if `NO_COLOR` is set.
 
 use std::io::{self, IsTerminal, Write};
-use std::time::Duration;
 
+pub(crate) use muster_doctor::words::{ago, count};
 use serde::Serialize;
 
 /// A table makes room for 60 characters at most, so that one long key does not widen every row.
@@ -160,22 +160,6 @@ pub(crate) fn quoted(arg: &str) -> String {
     if !arg.is_empty() && arg.chars().all(safe) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', r"'\''")) }
 }
 
-/// A number with its noun.
-pub(crate) fn count(number: usize, one: &str, many: &str) -> String {
-    format!("{number} {}", if number == 1 { one } else { many })
-}
-
-/// A duration with two or three digits: `340ms`, `12s`, `3m`.
-pub(crate) fn ago(duration: Duration) -> String {
-    match duration.as_secs() {
-        0 => format!("{}ms", duration.as_millis()),
-        seconds @ 1..120 => format!("{seconds}s"),
-        seconds @ 120..7_200 => format!("{}m", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{}h", seconds / 3_600),
-        seconds => format!("{}d", seconds / 86_400),
-    }
-}
-
 /// A number of bytes with up to three digits.
 pub(crate) fn size(bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
@@ -190,6 +174,8 @@ pub(crate) fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -6,7 +6,7 @@ use clap::Args;
 use muster_client::Error;
 use muster_client::api::registry::{Cluster, Node};
 use muster_client::http::Registry as Remote;
-use serde::Serialize;
+use muster_doctor::views::Registered;
 
 use crate::failure::{Failure, Status};
 use crate::node;
@@ -22,14 +22,6 @@ use crate::output::{self, Cell, Format, Tone};
 
 Without --registry-address, it asks http://127.0.0.1:8080.")]
 pub(crate) struct Registry {}
-
-/// A registry's answer about a cluster.
-#[derive(Serialize)]
-pub(crate) struct View {
-    pub(crate) registry: String,
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) cluster: Option<Cluster>,
-}
 
 impl Registry {
     pub(crate) async fn run(self, registries: &[Remote], cluster: &str, format: Format) -> Result<(), Failure> {
@@ -53,13 +45,13 @@ impl Registry {
     }
 }
 
-pub(crate) async fn ask(registry: &Remote, name: &str) -> Result<View, Error> {
+pub(crate) async fn ask(registry: &Remote, name: &str) -> Result<Registered, Error> {
     let nodes = registry.nodes(name).await?;
     let cluster = registry.clusters().await?.clusters.into_iter().find(|cluster| cluster.name == name);
-    Ok(View { registry: registry.endpoint().to_owned(), nodes, cluster })
+    Ok(Registered { registry: registry.endpoint().to_owned(), nodes, cluster })
 }
 
-fn show(view: &View, name: &str, format: Format) -> Result<(), Failure> {
+fn show(view: &Registered, name: &str, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(view)?,
         Format::Plain => {
@@ -97,7 +89,7 @@ fn show(view: &View, name: &str, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn founded(view: &View, name: &str) -> String {
+fn founded(view: &Registered, name: &str) -> String {
     let nodes = match view.nodes.len() {
         0 => "no node is registered".to_owned(),
         some => output::count(some, "node is registered", "nodes are registered"),

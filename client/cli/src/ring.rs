@@ -8,9 +8,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use muster_client::api::quantity::Span;
-use muster_client::api::ring::{KeptDeletes, KeyOwners, Ring as Layout, RingNode};
+use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
 use muster_client::http::{Consistency, RingClient, RingEntry, RingWrite};
 use muster_client::{Client, api};
+use muster_doctor::views;
+use muster_doctor::words::kept_deletes;
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -18,7 +20,7 @@ use crate::failure::{Failure, Status};
 use crate::node::{self, Named};
 use crate::output::{self, Cell, Format, Tone};
 use crate::put;
-use crate::survey::{self, survey};
+use crate::survey::survey;
 
 /// Use the ring keyspace, which is spread over all nodes, or show its layout
 ///
@@ -212,7 +214,7 @@ impl Ring {
 
 async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
     let known = client.ring().layout_with_repair().await?;
-    let mut layout = survey::ring(&survey(client, []).await).unwrap_or_else(|| known.clone());
+    let mut layout = views::ring(&survey(client, []).await).unwrap_or_else(|| known.clone());
     for node in &mut layout.nodes {
         node.repair = known.nodes.iter().find(|asked| asked.id == node.id).and_then(|asked| asked.repair);
     }
@@ -325,13 +327,6 @@ pub(crate) fn small_zones(ring: &Layout) -> Option<String> {
     (!names.is_empty()).then(|| {
         format!("zones with few nodes: {names}. These nodes own more, because each key is in as many zones as possible")
     })
-}
-
-/// How long deletes are kept, and why.
-pub(crate) fn kept_deletes(kept: &KeptDeletes) -> String {
-    let age = output::ago(Duration::from_millis(kept.oldest_ms));
-    let reason = output::escaped(kept.reason.as_bytes());
-    format!("deletes have been kept for {age}, because {reason}")
 }
 
 impl Named for RingNode {

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use muster_client::{Client, Error};
+use muster_doctor::views::current;
 use muster_secret::{Authority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
 
 use crate::connect::Connect;
 use crate::failure::{Failure, Status};
 use crate::output;
-use crate::survey::{self, survey};
+use crate::survey::survey;
 
 /// A server notices a changed file within this time.
 const RELOAD: Duration = Duration::from_secs(1);
@@ -105,8 +106,7 @@ async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -
             let status = views.iter().flat_map(|view| &view.status).find(|status| status.id == id);
             status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
         };
-        let behind: Vec<&str> =
-            survey::current(&members).filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
+        let behind: Vec<&str> = current(&members).filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
         if behind.is_empty() {
             return Ok(());
         }

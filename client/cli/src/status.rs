@@ -5,10 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
+use muster_doctor::views::{self, NodeView, current, up_elsewhere};
 
 use crate::failure::{Failure, Status as Exit};
 use crate::output::{self, Cell, Format, Tone};
-use crate::survey::{self, NodeView, current, survey, up_elsewhere};
+use crate::survey::survey;
 use crate::{node, ring};
 
 /// Show the state of the nodes: roles, revisions, lag, disks, and how many failures are tolerated
@@ -70,7 +71,7 @@ fn unreachable(member: &Member, views: &[NodeView]) -> Failure {
 
 fn overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Result<(), Failure> {
     output::line(&summary(members, answered))?;
-    if let Some(ring) = survey::ring(views) {
+    if let Some(ring) = views::ring(views) {
         output::line(&ring::summary(&ring))?;
         if let Some(zones) = ring::small_zones(&ring) {
             output::line(&zones)?;

@@ -46,3 +46,39 @@ impl Health {
         Self { ok: checks.values().all(|check| check.ok), checks, failures_tolerated: None }
     }
 }
+
+/// How bad a finding is, the worst last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    /// Nothing is wrong.
+    Note,
+    /// The cluster works, but badly or not for long.
+    Warning,
+    /// Writes or reads fail.
+    Critical,
+}
+
+impl Level {
+    /// Its name, as in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// A fact about the cluster that an operator should know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Finding {
+    /// How bad it is.
+    pub level: Level,
+    /// The fact, for people.
+    pub what: String,
+    /// The next step; empty if there is none.
+    pub advice: String,
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_client::api::cluster::Security;
+use muster_api::cluster::Security;
 
 use super::{Evidence, Level, Report, statuses};
 

@@ -1,19 +1,19 @@
 //! `muster doctor`: asks every node and registry, reports what is wrong, and says what to do.
 //!
-//! This file collects the answers; [`findings`] checks them without a network.
-
-mod findings;
+//! This file collects the answers; [`muster_doctor`] checks them without a network.
 
 use clap::Args;
-use findings::{Finding, Level, diagnose};
 use futures_util::future::join_all;
+use muster_client::api::health::{Finding, Level};
 use muster_client::http::{Credentials, Registry};
+use muster_doctor::views::RegistryView;
+use muster_doctor::{Evidence, diagnose};
 
 use crate::connect::Connect;
 use crate::failure::{Failure, Status as Exit};
 use crate::output::{self, Format, Tone};
 use crate::registry;
-use crate::survey::{self, NodeView, survey};
+use crate::survey::{self, survey};
 
 /// Find out what is wrong with the cluster and what to do about it
 ///
@@ -30,21 +30,6 @@ use crate::survey::{self, NodeView, survey};
 
 It changes nothing. The most important finding comes first.")]
 pub(crate) struct Doctor {}
-
-/// The answers of all nodes and registries.
-struct Evidence {
-    cluster: String,
-    nodes: Vec<NodeView>,
-    registries: Vec<RegistryView>,
-}
-
-/// One registry's answer, or the reason why there is none.
-struct RegistryView {
-    address: String,
-    answer: Result<registry::View, String>,
-    /// Whether it answers a client without credentials.
-    is_open: bool,
-}
 
 impl Doctor {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
@@ -104,7 +89,7 @@ fn show(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(),
                     Level::Note => Tone::Strong,
                 };
                 let level = output::paint(&format!("{:<8}", finding.level.name()), tone, colour);
-                output::line(&format!("{level}  {}", finding.what))?;
+                output::line(&format!("{level}  {}", output::escaped(finding.what.as_bytes())))?;
                 if !finding.advice.is_empty() {
                     output::line(&format!("          {}", finding.advice))?;
                 }

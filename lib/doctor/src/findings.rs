@@ -4,16 +4,13 @@ mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_client::api::cluster::{Member, MemberState, Role, Status};
-use muster_client::api::health::Check;
-use serde::Serialize;
+use muster_api::cluster::{Member, MemberState, Role, Status};
+use muster_api::health::{Check, Finding, Level};
 use uuid::Uuid;
 
 use super::Evidence;
-use crate::node::{called, short, state_text};
-use crate::output;
-use crate::ring::kept_deletes;
-use crate::survey::{self, up_elsewhere};
+use crate::views::{self, up_elsewhere};
+use crate::words::{called, count, kept_deletes, short, state_text};
 
 /// 100 ms: twice the default heartbeat. Every write waits for a log sync.
 const SLOW_SYNC_MS: f64 = 100.0;
@@ -32,38 +29,10 @@ const ONE_CLUSTER: &str = "part of cluster";
 /// The reason for a missing connection begins with this if the peer has answered.
 const DECLINED: &str = "declined";
 
-/// How bad a finding is, the worst last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Level {
-    /// Nothing is wrong.
-    Note,
-    /// The cluster works, but badly or not for long.
-    Warning,
-    /// Writes or reads fail.
-    Critical,
-}
-
-impl Level {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Note => "note",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Finding {
-    pub(super) level: Level,
-    pub(super) what: String,
-    /// The next step; empty if there is none.
-    pub(super) advice: String,
-}
-
+/// Returns the findings, the worst first.
+///
 /// Within a level, findings keep the order of the checks, which goes from causes to consequences.
-pub(super) fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut report = Report::new(evidence);
     report.silence(evidence);
     report.identity(evidence);
@@ -457,7 +426,7 @@ impl Report {
     fn zones(&mut self, status: &Status, evidence: &Evidence) {
         let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
         let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
-        let ring_needs = survey::ring(&evidence.nodes).unwrap_or_default().needed_zones;
+        let ring_needs = views::ring(&evidence.nodes).unwrap_or_default().needed_zones;
         let votes = |member: &Member| status.voters.iter().any(|voter| voter.id == member.id);
         let mut spare = Vec::new();
         let mut needed = Vec::new();
@@ -486,7 +455,7 @@ impl Report {
     }
 
     fn ring(&mut self, evidence: &Evidence) {
-        let Some(ring) = survey::ring(&evidence.nodes) else { return };
+        let Some(ring) = views::ring(&evidence.nodes) else { return };
         let owners = ring.nodes.iter().filter(|node| node.slots + node.filling > 0);
         let away: Vec<&str> = owners.filter(|node| !node.alive).map(|node| node.name.as_str()).collect();
         let is_one_away = !away.is_empty();
@@ -509,7 +478,7 @@ impl Report {
             let advice = format!("Start {back} again. Or use `muster remove`, and other nodes copy the data.");
             self.add(Level::Warning, what, advice);
         }
-        match output::count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
+        match count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
             _ if ring.moving + ring.waiting == 0 => {}
             slots if ring.unchanged_ms > STUCK_MS => {
                 let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);

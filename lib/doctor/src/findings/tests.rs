@@ -1,14 +1,12 @@
 //! For each finding, the answers that lead to it.
 
-use muster_client::api::cluster::{Disk, Link, Members, Replica, Security};
-use muster_client::api::health::Health;
-use muster_client::api::registry::Cluster;
-use muster_client::api::ring::{KeptDeletes, Ring, RingNode};
+use muster_api::cluster::{Disk, Link, Members, Replica, Security};
+use muster_api::health::Health;
+use muster_api::registry::Cluster;
+use muster_api::ring::{KeptDeletes, Ring, RingNode};
 
 use super::*;
-use crate::doctor::RegistryView;
-use crate::registry::View;
-use crate::survey::NodeView;
+use crate::views::{NodeView, Registered, RegistryView};
 
 const CLUSTER: Uuid = Uuid::from_u128(99);
 
@@ -383,9 +381,9 @@ fn gossip_may_miss_a_node_that_is_up() {
 fn a_registry_may_be_down_or_know_another_cluster() {
     let mut evidence = well();
     let away = RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
-    let founding = muster_client::api::registry::Founding { cluster_id: Uuid::from_u128(5), founder: id(1) };
+    let founding = muster_api::registry::Founding { cluster_id: Uuid::from_u128(5), founder: id(1) };
     let cluster = Cluster { name: "muster".to_owned(), founding: Some(founding), seen: vec![CLUSTER] };
-    let wrong = View { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
+    let wrong = Registered { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
     evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), answer: Ok(wrong) }];
     let found = found(&evidence);
     assert!(found[0].1.starts_with("the registry r1 does not answer"), "{found:?}");
