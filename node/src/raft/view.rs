@@ -108,7 +108,7 @@ impl ClusterView {
     }
 
     /// The members that gossip knows.
-    pub(super) fn roster(&self) -> Arc<Roster> {
+    pub(crate) fn roster(&self) -> Arc<Roster> {
         self.roster.borrow().clone()
     }
 
@@ -480,8 +480,8 @@ impl ClusterView {
         let mut count = String::new();
         // The votes may have moved on after this node stopped.
         let electorates = match eligibility.later_voters.clone() {
-            Some(later) => vec![later],
-            None => self.membership(|stored| electorates(stored.membership())),
+            Some(later) if eligibility.membership_index == self.membership_index() => vec![later],
+            Some(_) | None => self.membership(|stored| electorates(stored.membership())),
         };
         // The new voters come last, because theirs is the number that people know.
         for voters in &electorates {

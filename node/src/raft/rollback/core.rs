@@ -47,6 +47,8 @@ pub struct Eligibility {
     pub(in crate::raft) barred: BTreeSet<Uuid>,
     /// The voters of a later membership than this node knows, by the same answers.
     pub(in crate::raft) later_voters: Option<BTreeSet<Uuid>>,
+    /// The membership that this node had at those answers.
+    pub(in crate::raft) membership_index: Option<u64>,
     /// Without this node and those, no majority is left to elect a leader.
     leaves_no_majority: bool,
     /// Its disk was rolled back, and the cluster has a leader without it: the data can be set aside.
@@ -64,6 +66,7 @@ impl Default for Eligibility {
             waits_for: "this node has just started".to_owned(),
             barred: BTreeSet::new(),
             later_voters: None,
+            membership_index: None,
             leaves_no_majority: false,
             replaceable: false,
             removed: false,
@@ -181,6 +184,7 @@ impl Core {
 
     fn answered(&mut self, now: Instant, round: &Round) {
         self.eligibility.barred = barred(round);
+        self.eligibility.membership_index = round.membership_index;
         self.eligibility.later_voters = Some(round.latest_voters()).filter(|latest| *latest != round.voters);
         self.eligibility.leaves_no_majority = leaves_no_majority(round);
         match self.eligibility.disqualification {
