@@ -7,6 +7,7 @@
 //! - [`members`]: identity, registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
+//! - `trace`: notes the key of a request, and where its time goes.
 //! - [`flags`]: the flags.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - [`memory`]: fits caches and budgets to the memory limit.
@@ -24,4 +25,5 @@ pub mod raft;
 pub mod service;
 pub mod startup;
 pub mod storage;
+mod trace;
 mod uptime;

@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     // The storage opens its files before the client port does, and macOS allows only 256 at first.
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
-    muster_common::logging::start(log::LevelFilter::Info);
+    muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
     if muster_node::memory::limit().is_some() {
         return_freed_memory_at_once();
     }

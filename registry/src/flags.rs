@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use muster_api::quantity::Span;
+use muster_common::logging::LogFormat;
 use muster_listener::TlsFlags;
 
 /// The service through which the nodes of a Muster cluster find each other.
@@ -56,6 +57,14 @@ pub struct Flags {
     /// Without it, every host that reaches the registry can register and remove nodes.
     #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
     pub registry_token: Option<PathBuf>,
+
+    /// The format of the log on standard error. Text by default, for people.
+    #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
+    pub log_format: LogFormat,
+
+    /// A further address that serves only health checks and /metrics, without TLS or credentials. None by default.
+    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR")]
+    pub metrics_http: Option<SocketAddr>,
 
     /// A TOML file with any of these flags.
     #[arg(long, value_name = "FILE", env = "MUSTER_CONFIG")]

@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     }
     let flags: Flags = muster_common::flags::parse();
     muster_listener::make_new_files_private();
-    muster_common::logging::start(log::LevelFilter::Info);
+    muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

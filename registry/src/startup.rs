@@ -126,7 +126,9 @@ impl Serving {
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
         let token =
             flags.registry_token.clone().map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
+        let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics).transpose();
         let site = Site {
+            metrics_socket: metrics_socket.map_err(system("the port of --metrics-http"))?,
             allowed_hosts: flags.allowed_hosts.clone(),
             tls: flags.tls.load(&flags.allowed_hosts)?,
             token: token.transpose()?.map(Arc::new),

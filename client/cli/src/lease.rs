@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use muster_client::Client;
-use muster_client::api::lease::LeaseId;
+use muster_client::api::lease::{LeaseId, LeaseInfo};
 use muster_client::api::quantity::Span;
 
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
-/// Grant, renew, show or revoke a lease
+/// Grant, renew, show, list or revoke leases
 ///
 /// The keys of a lease are deleted when it ends. Exits with 3 if the lease has ended.
 #[derive(Debug, Args)]
@@ -39,6 +39,8 @@ enum LeaseCommand {
     },
     /// Show the time that a lease has left, and its keys
     Show { id: LeaseId },
+    /// List the leases, including those of keys with a TTL
+    List,
     /// End a lease and delete its keys
     Revoke { id: LeaseId },
 }
@@ -88,11 +90,34 @@ impl Lease {
                     format!("{left} of {} are left; {count}{keys}", info.ttl),
                 )
             }
+            LeaseCommand::List => list(client, format).await,
             LeaseCommand::Revoke { id } => {
                 let revoked = client.revoke(id).await?;
                 let keys = output::count(revoked.deleted as usize, "key", "keys");
                 show(format, &revoked, revoked.deleted, format!("revoked the lease {id} and deleted {keys}"))
             }
+        }
+    }
+}
+
+async fn list(client: &Client, format: Format) -> Result<(), Failure> {
+    let row = |lease: &LeaseInfo| {
+        let mut keys = Vec::from_iter(lease.keys.iter().map(|key| output::escaped(key.as_bytes())));
+        keys.extend(lease.next.as_ref().map(|_| "…".to_owned()));
+        [
+            lease.id.to_string(),
+            lease.ttl.to_string(),
+            output::ago(Duration::from_millis(lease.remaining_ms)),
+            keys.join(", "),
+        ]
+    };
+    let mut after = None;
+    loop {
+        let page = client.leases(after).await?;
+        output::page(format, ["LEASE", "TTL", "LEFT", "KEYS"], &page.leases, row, after.is_none())?;
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
         }
     }
 }

@@ -12,9 +12,11 @@ mod config;
 mod connect;
 mod del;
 mod doctor;
+mod du;
 mod export;
 mod failure;
 mod get;
+mod help;
 mod history;
 mod import;
 mod keys;
@@ -23,6 +25,7 @@ mod lease;
 mod leave;
 mod list;
 mod lock;
+mod locks;
 mod members;
 mod node;
 mod output;
@@ -36,6 +39,7 @@ mod secret;
 mod socket;
 mod status;
 mod survey;
+mod top;
 mod txn;
 mod up;
 mod user;
@@ -109,11 +113,14 @@ enum Command {
     Txn(txn::Txn),
     Lease(lease::Lease),
     Lock(lock::Lock),
+    Locks(locks::Locks),
     Compact(compact::Compact),
     Members(members::Members),
     Leader(leader::Leader),
     Status(status::Status),
     Doctor(doctor::Doctor),
+    Du(du::Du),
+    Top(top::Top),
     Leave(leave::Leave),
     Remove(leave::Remove),
     Ring(ring::Ring),
@@ -145,8 +152,9 @@ fn main() -> ExitCode {
     if let Some(status) = manual::write_if_asked(Cli::command).or_else(child::Watchdog::run_if_asked) {
         return status;
     }
+    help::print_if_asked(Cli::command);
     let cli: Cli = flags::parse();
-    logging::start(log::LevelFilter::Warn);
+    logging::start(log::LevelFilter::Warn, logging::LogFormat::Text);
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::from(error).report(),
@@ -174,11 +182,14 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,
+        Command::Locks(locks) => locks.run(&client()?, output).await,
         Command::Compact(compact) => compact.run(&client()?, output).await,
         Command::Members(members) => members.run(&client()?, output).await,
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
+        Command::Du(du) => du.run(&connect, output).await,
+        Command::Top(top) => top.run(&client()?, output).await,
         Command::Leave(leave) => leave.run(&client()?, output).await,
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,

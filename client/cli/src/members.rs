@@ -53,7 +53,7 @@ impl Members {
                     let id = node::short(member.id);
                     let http = member.http.as_str();
                     let peer = member.peer.as_str();
-                    let state = suspicion(member, &members.members);
+                    let state = state(member, &members.members);
                     [name.into(), id.into(), state, role, http.into(), peer.into(), trip.into(), seen.into()]
                 };
                 let rows: Vec<_> = members.members.iter().map(row).collect();
@@ -66,7 +66,13 @@ impl Members {
 }
 
 /// The state. For a suspect member, it includes the names of the members that suspect it.
-fn suspicion(member: &Member, all: &[Member]) -> Cell {
+fn state(member: &Member, all: &[Member]) -> Cell {
+    // `muster doctor` also calls these members down.
+    match member.state {
+        MemberState::Left if member.role.is_some() => return Cell::new("down (stopped)", Tone::Bad),
+        MemberState::Failed => return Cell::new("down (failed)", Tone::Bad),
+        _ => {}
+    }
     if member.state != MemberState::Suspect || member.suspected_by.is_empty() {
         return node::state(member.state);
     }

@@ -97,6 +97,21 @@ pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], firs
     printed(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
 }
 
+/// Prints a page of a list in any format. JSON has one line for each item.
+pub(crate) fn page<T: Serialize, const N: usize>(
+    format: Format,
+    heading: [&str; N],
+    items: &[T],
+    row: impl Fn(&T) -> [String; N],
+    first: bool,
+) -> io::Result<()> {
+    match format {
+        Format::Json => items.iter().try_for_each(json),
+        Format::Plain => items.iter().map(row).try_for_each(plain),
+        Format::Table => table(heading, &Vec::from_iter(items.iter().map(|item| row(item).map(Cell::from))), first),
+    }
+}
+
 /// Prints values on one line, separated by tabs.
 pub(crate) fn plain<const N: usize>(cells: [String; N]) -> io::Result<()> {
     line(&cells.join("\t"))

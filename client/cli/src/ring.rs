@@ -251,7 +251,7 @@ async fn layout(client: &Client, format: Format) -> Result<(), Failure> {
                 output::line(&zones)?;
             }
             if let Some(kept) = &layout.kept_deletes {
-                output::line(&kept_deletes(kept))?;
+                output::line(&output::escaped(kept_deletes(kept).as_bytes()))?;
             }
         }
     }

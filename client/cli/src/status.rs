@@ -82,7 +82,8 @@ fn overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Resu
     let elsewhere = up_elsewhere(views);
     let row = |member: &&Member| row(member, answer(member, views), last, elsewhere.contains(&member.id));
     let rows: Vec<_> = shown.iter().map(row).collect();
-    let heading = ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "DATA", "DISK FREE", "SYNC P99", "VERSION"];
+    let heading =
+        ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "KEYS", "DISK USED", "DISK FREE", "SYNC P99", "VERSION"];
     output::table(heading, &rows, true)?;
     let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
     let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
@@ -114,6 +115,10 @@ fn summary(members: &Members, answered: &[&Remote]) -> String {
     }
 }
 
+fn keys(status: &Remote) -> String {
+    status.keys.map_or("-".to_owned(), |keys| keys.to_string())
+}
+
 fn failures(tolerated: u32) -> String {
     output::count(tolerated as usize, "failure", "failures")
 }
@@ -134,7 +139,7 @@ fn role(status: &Remote) -> Option<Role> {
     status.role.map(|role| if role == Role::Leader && !leads { Role::Voter } else { role })
 }
 
-fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cell; 9] {
+fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cell; 10] {
     let name = output::escaped(member.name.as_bytes()).into();
     let Some(status) = status else {
         let role = match is_up {
@@ -142,7 +147,7 @@ fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cel
             false => Cell::new("no answer", Tone::Bad),
         };
         let dash = || Cell::from("-");
-        return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash()];
+        return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash(), dash()];
     };
     let role = role(status);
     let disk = &status.disk;
@@ -152,6 +157,7 @@ fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cel
         status.term.to_string().into(),
         status.revision.to_string().into(),
         last.saturating_sub(status.applied_index).to_string().into(),
+        keys(status).into(),
         output::size(
             [disk.log_bytes, disk.state_bytes, disk.history_bytes, disk.ring_bytes]
                 .into_iter()
@@ -181,6 +187,7 @@ fn detail(status: &Remote, members: &[Member], format: Format) -> Result<(), Fai
         ("leader", leader),
         ("leads for", ms(status.leader_since_ms).unwrap_or("-".to_owned())),
         ("revision", status.revision.to_string()),
+        ("keys", keys(status)),
         (
             "log",
             format!(

@@ -48,6 +48,9 @@ async fn help_is_as_reviewed() {
         "txn",
         "lease",
         "lock",
+        "locks",
+        "du",
+        "top",
         "compact",
         "backup",
         "verify",
@@ -83,15 +86,15 @@ async fn help_is_as_reviewed() {
         "bench",
         "completions",
     ];
-    // Only `muster.txt` has the global flags. A command in which they differ shows them in its own file.
-    let overview = String::from_utf8(run(&["--help"]).await.stdout).unwrap();
-    let global_flags = &overview[overview.find("Connection:\n").unwrap()..overview.find("\nExamples:").unwrap()];
+    // Only `muster.txt` and `put.txt` have the global flags. A command in which they differ shows them in its own file.
+    let overview = String::from_utf8(run(&["put", "--help"]).await.stdout).unwrap();
+    let global_flags = &overview[overview.find("Global options").unwrap()..overview.find("\nExamples:").unwrap()];
     for command in commands {
         let words: Vec<&str> = command.split_whitespace().chain(["--help"]).collect();
         let output = run(&words).await;
         assert!(output.status.success(), "{command}");
         let help = String::from_utf8(output.stdout).unwrap();
-        let help = if command.is_empty() { help } else { help.replace(global_flags, "[global flags]\n") };
+        let help = if command == "put" { help } else { help.replace(global_flags, "[global flags]\n") };
         let name = if command.is_empty() { "muster".to_owned() } else { command.replace(' ', "-") };
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/help").join(format!("{name}.txt"));
         muster_test_support::transcript::assert_matches(file, &help);

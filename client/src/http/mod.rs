@@ -74,6 +74,7 @@ mod list;
 mod lock;
 mod moment;
 mod outgoing;
+mod overviews;
 mod owners;
 mod read;
 mod registry;

@@ -162,6 +162,8 @@ pub struct Status {
     pub revision: u64,
     /// The oldest revision that can be read; `null` until a new or restored cluster has begun its history.
     pub oldest_revision: Option<u64>,
+    /// The number of keys in `/kv`; `null` while the node counts them after its start, and before release 3.8.
+    pub keys: Option<u64>,
     /// The members that vote.
     pub voters: Vec<Replica>,
     /// The members that only replicate.
@@ -321,6 +323,20 @@ pub struct ActivitySample {
     /// The mean time of a read in milliseconds, without the reads that waited for a change.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub read_ms: Option<f64>,
+    /// The times of those writes.
+    pub write_percentiles: Option<Percentiles>,
+    /// The times of those reads.
+    pub read_percentiles: Option<Percentiles>,
     /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.
     pub lag: u64,
+}
+
+/// Times of requests in milliseconds, accurate to 1 %.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Percentiles {
+    /// The median.
+    pub p50: f64,
+    /// The 99th percentile.
+    pub p99: f64,
 }

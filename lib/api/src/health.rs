@@ -1,8 +1,10 @@
-//! `GET /livez` and `GET /readyz`.
+//! `GET /livez`, `GET /readyz` and `GET /cluster/health`.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+
+use crate::cluster::{Member, Status};
 
 /// The answer of a health call, with status 200 if `ok` and 503 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,4 +83,18 @@ pub struct Finding {
     pub what: String,
     /// The next step; empty if there is none.
     pub advice: String,
+}
+
+/// Answer to `GET /cluster/health`: the whole cluster, as far as the answering node reaches it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterHealth {
+    /// The node that has asked the others.
+    pub local: uuid::Uuid,
+    /// The findings of `muster doctor`, the worst first. They leave out the registries.
+    pub findings: Vec<Finding>,
+    /// The members that still count.
+    pub members: Vec<Member>,
+    /// The status of each member that has answered.
+    pub statuses: Vec<Status>,
 }

@@ -95,6 +95,44 @@ pub struct LeaseInfo {
     pub next: Option<Key>,
 }
 
+/// Answer to `GET /leases`. A user who may not read all keys sees a lease only if it has keys, and all are readable.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeasePage {
+    /// In order of their ids, each with up to three keys.
+    pub leases: Vec<LeaseInfo>,
+    /// The `start_after` of the next page; `null` on the last page.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub next: Option<LeaseId>,
+}
+
+/// Answer to `GET /locks`: the locks and elections of both APIs whose keys the user may read.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LockPage {
+    /// In order of their prefixes.
+    pub locks: Vec<HeldLock>,
+    /// The `start_after` of the next page; `null` on the last page.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub next: Option<Key>,
+}
+
+/// A lock that has a holder.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HeldLock {
+    /// Its name.
+    pub name: Key,
+    /// The holder's key in `/kv`. Its value tells about the holder.
+    pub key: Key,
+    /// The holder's fencing token.
+    pub token: u64,
+    /// The holder's lease.
+    pub lease: LeaseId,
+    /// The number of clients that wait for it.
+    pub waiting: u64,
+}
+
 /// Answer to `DELETE /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -19,6 +19,7 @@ pub mod ring;
 pub mod session;
 pub mod time;
 pub mod txn;
+pub mod usage;
 pub mod users;
 pub mod watch;
 

@@ -1,5 +1,7 @@
 //! The log of the servers and the command line.
 
+use std::io::Write;
+
 use env_logger::Builder;
 use log::LevelFilter;
 
@@ -15,9 +17,31 @@ const QUIET: [(&str, LevelFilter); 5] = [
     ("tracing", LevelFilter::Off),
 ];
 
+/// The format of a log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogFormat {
+    /// Lines for people.
+    #[default]
+    Text,
+    /// One object in each line, with time, level, target and message.
+    Json,
+}
+
 /// Logs to standard error from now on: at `level`, or as `RUST_LOG` says.
-pub fn start(level: LevelFilter) {
-    builder(level, &std::env::var("RUST_LOG").unwrap_or_default()).init();
+pub fn start(level: LevelFilter, format: LogFormat) {
+    let mut builder = builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
+    if format == LogFormat::Json {
+        builder.format(|out, record| {
+            let line = serde_json::json!({
+                "time": out.timestamp_millis().to_string(),
+                "level": record.level().as_str().to_lowercase(),
+                "target": record.target(),
+                "message": record.args().to_string(),
+            });
+            writeln!(out, "{line}")
+        });
+    }
+    builder.init();
 }
 
 fn builder(level: LevelFilter, wanted: &str) -> Builder {

@@ -74,9 +74,9 @@ fn chunk(mut message: Parts) -> Parts {
     message
 }
 
-/// Sets the room of this worker, which serves up to so many connections.
+/// Sets the room of this worker, which serves up to so many connections. Of several sockets, the largest counts.
 pub(crate) fn make_room(connections: usize) {
-    ROOM.set(connections - connections / 4);
+    ROOM.set(ROOM.get().max(connections - connections / 4));
 }
 
 /// The body that actix has polled last, if it is an endless one.

@@ -18,7 +18,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use subtle::ConstantTimeEq;
 
-use crate::{Site, Tls};
+use crate::{Site, Tls, cors};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -27,6 +27,10 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(crate) struct Guard {
     /// The host names of the server. `None`: it answers to every name.
     names: Option<Vec<String>>,
+    /// The other sites whose pages may use the server.
+    origins: Vec<String>,
+    /// Whether the port serves only health checks and metrics.
+    is_for_metrics: bool,
 }
 
 impl Guard {
@@ -34,13 +38,23 @@ impl Guard {
     pub(crate) fn new(address: SocketAddr, site: &Site) -> Self {
         let names = || [&site.names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
         let checks_names = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
-        Self { names: checks_names.then(names) }
+        Self { names: checks_names.then(names), origins: site.allowed_origins.clone(), is_for_metrics: false }
+    }
+
+    /// The guard of `--metrics-http`.
+    pub(crate) fn for_metrics() -> Self {
+        Self { names: None, origins: Vec::new(), is_for_metrics: true }
     }
 
     /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
     pub(crate) fn refusal(&self, request: &HttpRequest, site: &Site) -> Option<HttpResponse> {
         let (mut head, code, message) = match lacking(request, site).filter(|_| !is_health_check(request.path())) {
             Some(reason) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, reason.to_owned()),
+            None if self.is_for_metrics && !is_public(request.path()) => (
+                HttpResponse::NotFound(),
+                ErrorCode::NotFound,
+                "this port serves only /livez, /readyz and /metrics".to_owned(),
+            ),
             None => {
                 let reason = self.why_denied(request.method(), request.headers())?;
                 (HttpResponse::Forbidden(), ErrorCode::Forbidden, reason)
@@ -63,7 +77,7 @@ impl Guard {
             ));
         }
         let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
-            _ if is_read(method) => false,
+            _ if is_read(method) || cors::allowed(headers, &self.origins).is_some() => false,
             (Some(site), _) => !matches!(site, "same-origin" | "none"),
             // Browsers leave `Sec-Fetch-Site` out where neither HTTPS nor localhost is used.
             (None, Some(origin)) => {
@@ -71,7 +85,10 @@ impl Guard {
             }
             (None, None) => false,
         };
-        is_foreign.then(|| "a web page of another site may not change anything here; nothing was done".to_owned())
+        is_foreign.then(|| {
+            "a web page of another site may not change anything here; nothing was done (see --allowed-origins)"
+                .to_owned()
+        })
     }
 }
 

@@ -9,6 +9,7 @@
 mod authority;
 mod bridge;
 mod budget;
+mod cors;
 mod endless;
 mod files;
 mod guard;
@@ -23,7 +24,7 @@ mod tls;
 
 use std::future::poll_fn;
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::num::NonZero;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,13 +33,14 @@ use std::time::Duration;
 
 use actix_http::error::DispatchError;
 use actix_http::{HttpService, KeepAlive, Protocol, Request};
-use actix_server::Server;
+use actix_server::{Server, ServerBuilder};
 use actix_service::{ServiceFactory, fn_factory, fn_service, map_config};
 use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
+pub use cors::origin;
 pub use endless::{TooManyStreams, endless};
 pub use files::{can_open, raise_file_limit};
 use futures_util::FutureExt;
@@ -64,6 +66,9 @@ const SEND_BUFFER: usize = 256 * 1024;
 /// After a minute of silence, the kernel checks whether the client is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
+/// Connections of each worker to `--metrics-http`. They count against the limit of the client port too.
+const METRICS_CONNECTIONS: usize = 32;
+
 /// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
 pub struct Site {
@@ -71,6 +76,10 @@ pub struct Site {
     pub names: Vec<String>,
     /// Further host names. If there are any, the server checks the names on every address.
     pub allowed_hosts: Vec<String>,
+    /// The origins of the web pages that may use the server.
+    pub allowed_origins: Vec<String>,
+    /// A further socket, which serves only health checks and `/metrics`, without TLS. See [`bind_metrics`].
+    pub metrics_socket: Option<Arc<TcpListener>>,
     /// Headers of every response of the routes.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// If this is set, clients must use TLS.
@@ -126,17 +135,44 @@ where
     limits.connections_per_worker =
         files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
     can_open(workers)?;
-    let server = Server::build()
+    let mut server = Server::build()
         .disable_signals()
         .workers(workers)
         .max_concurrent_connections(limits.connections_per_worker)
         .shutdown_timeout(limits.shutdown_seconds);
+    site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
+    if let Some(socket) = site.metrics_socket.take() {
+        let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
+        let site = Site { headers: site.headers.clone(), ..Site::default() };
+        server = listen(server, socket.try_clone()?, limits, site, Guard::for_metrics(), routes.clone())?;
+    }
+    let guard = Guard::new(listener.local_addr()?, &site);
+    Ok(listen(server, listener, limits, site, guard, routes)?.run())
+}
+
+/// Binds the socket of `--metrics-http`.
+///
+/// # Errors
+/// When the system refuses the address.
+pub fn bind_metrics(address: SocketAddr) -> io::Result<Arc<TcpListener>> {
+    let socket = TcpListener::bind(address)?;
+    log::info!("health checks and metrics are also served on {}", socket.local_addr()?);
+    Ok(Arc::new(socket))
+}
+
+/// Adds a socket to a server.
+fn listen(
+    server: ServerBuilder,
+    listener: TcpListener,
+    limits: Limits,
+    site: Site,
+    guard: Guard,
+    routes: impl Fn(&mut ServiceConfig) + Clone + Send + 'static,
+) -> io::Result<ServerBuilder> {
     // Accepted sockets inherit these options from the listening socket.
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
     SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();
-    let guard = Guard::new(listener.local_addr()?, &site);
-    site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
     let places = http2::CallBudgets::new();
     let factory = move || {
         let places = places.clone();
@@ -201,7 +237,7 @@ where
             }
         })
     };
-    Ok(server.listen("http", listener, factory)?.run())
+    server.listen("http", listener, factory)
 }
 
 /// The routes behind the guard.
@@ -212,7 +248,9 @@ fn app(
 ) -> impl ServiceFactory<Request, Config = (), Response = ServiceResponse, Error = actix_web::Error, InitError = ()> {
     let app = App::new().configure(routes).wrap_fn(move |request, app| {
         let site = Rc::clone(&site);
-        let answer = match guard.refusal(request.request(), &site) {
+        let origin = cors::allowed(request.headers(), &site.allowed_origins).cloned();
+        let preflight = cors::preflight(request.request(), &site.allowed_origins);
+        let answer = match preflight.or_else(|| guard.refusal(request.request(), &site)) {
             None => {
                 if !site.has_users
                     && !guard::is_public(request.path())
@@ -231,6 +269,9 @@ fn app(
             };
             for (name, value) in &site.headers {
                 response.headers_mut().insert(name.clone(), value.clone());
+            }
+            if let Some(origin) = origin {
+                cors::share(response.headers_mut(), origin);
             }
             Ok(response)
         }
@@ -324,4 +365,4 @@ where
 }
 
 /// The input of actix's HTTP service.
-type Incoming = (WatchedStream, Protocol, Option<std::net::SocketAddr>);
+type Incoming = (WatchedStream, Protocol, Option<SocketAddr>);

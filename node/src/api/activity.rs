@@ -1,54 +1,131 @@
-//! `/cluster/activity`: the last ten minutes, for the charts of the dashboard.
+//! The recent requests of this node: rates and times for ten minutes, and prefixes and clients for ten seconds.
+//!
+//! Each thread counts in a shard of its own. Every two seconds, a task empties the shards into a sample.
 
 use std::collections::VecDeque;
 use std::sync::Weak;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use muster_api::cluster::{Activity, ActivitySample};
+use hdrhistogram::Histogram;
+use muster_api::cluster::{Activity, ActivitySample, Percentiles};
+use muster_api::users::Access;
+use muster_listener::Remote;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::state::AppState;
+use super::traffic::{TrafficCounter, TrafficRows};
+use crate::trace::Trace;
 
 const STEP: Duration = Duration::from_secs(2);
 const SAMPLES: usize = 300;
+const TRAFFIC_STEPS: usize = 5;
+
+/// Further threads share the shards.
+const SHARDS: usize = 16;
+
+static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
+
+thread_local! {
+    static SHARD: usize = NEXT_SHARD.fetch_add(1, Relaxed) % SHARDS;
+}
 
 /// Counts requests to the keyspaces, and keeps the samples.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    reads: Tally,
-    writes: Tally,
+    shards: [Mutex<Option<Box<Shard>>>; SHARDS],
     samples: Mutex<VecDeque<ActivitySample>>,
+    /// The requests per second in each of the last steps.
+    traffic: Mutex<VecDeque<TrafficRows>>,
 }
 
 /// The requests since the last sample.
 #[derive(Debug, Default)]
-struct Tally {
-    count: AtomicU64,
-    micros: AtomicU64,
+struct Shard {
+    reads: Times,
+    writes: Times,
+    traffic: TrafficCounter,
 }
 
-impl Tally {
-    /// Resets the tally. Returns the number of requests, and their mean time in milliseconds.
-    fn take(&self) -> (f64, Option<f64>) {
-        let count = self.count.swap(0, Relaxed) as f64;
-        let micros = self.micros.swap(0, Relaxed) as f64;
-        (count, (count > 0.0).then(|| (micros / count).round() / 1_000.0))
-    }
-}
+/// Times in microseconds. The histogram grows as needed, so it refuses no value.
+#[derive(Debug)]
+struct Times(Histogram<u32>);
 
 impl Recorder {
-    pub(super) fn answered(&self, is_read: bool, took: Duration) {
-        let tally = if is_read { &self.reads } else { &self.writes };
-        tally.count.fetch_add(1, Relaxed);
-        tally.micros.fetch_add(took.as_micros() as u64, Relaxed);
+    /// Counts a request, if it has named a key.
+    pub(super) fn count(&self, trace: &Trace, client: Remote, took: Option<Duration>) {
+        let Some((access, space, keys)) = &trace.target else { return };
+        let is_read = *access == Access::Read;
+        let mut shard = self.shards[SHARD.with(|at| *at)].lock();
+        let shard = shard.get_or_insert_default();
+        shard.traffic.count(trace.user.clone(), client.map(|address| address.ip()), *space, keys.start(), is_read);
+        if let Some(took) = took {
+            let times = if is_read { &mut shard.reads } else { &mut shard.writes };
+            let _: Result<_, _> = times.0.record(took.as_micros() as u64);
+        }
     }
 
     pub(super) fn get(&self) -> Activity {
         Activity { step_ms: STEP.as_millis() as u64, samples: self.samples.lock().iter().copied().collect() }
     }
+
+    /// The mean requests per second in the last steps.
+    pub(super) fn traffic(&self) -> TrafficRows {
+        let steps = self.traffic.lock();
+        let mut mean = TrafficCounter::default();
+        for step in steps.iter() {
+            mean.add(step, 1.0 / steps.len() as f64);
+        }
+        mean.into_rows()
+    }
+
+    fn take_sample(&self, seconds: f64, revisions: u64, lag: u64) {
+        let mut all = Shard::default();
+        for shard in self.shards.iter().filter_map(|shard| shard.lock().take()) {
+            all.reads.0 += shard.reads.0;
+            all.writes.0 += shard.writes.0;
+            all.traffic.add(&shard.traffic.into_rows(), 1.0 / seconds);
+        }
+        let rate = |count: u64| (10.0 * count as f64 / seconds).round() / 10.0;
+        let sample = ActivitySample {
+            writes: rate(revisions),
+            reads: rate(all.reads.0.len()),
+            write_ms: all.writes.mean(),
+            read_ms: all.reads.mean(),
+            write_percentiles: all.writes.percentiles(),
+            read_percentiles: all.reads.percentiles(),
+            lag,
+        };
+        push(&mut self.samples.lock(), sample, SAMPLES);
+        push(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_STEPS);
+    }
+}
+
+impl Times {
+    fn mean(&self) -> Option<f64> {
+        (!self.0.is_empty()).then(|| self.0.mean().round() / 1_000.0)
+    }
+
+    fn percentiles(&self) -> Option<Percentiles> {
+        let ms = |quantile| self.0.value_at_quantile(quantile) as f64 / 1_000.0;
+        (!self.0.is_empty()).then(|| Percentiles { p50: ms(0.5), p99: ms(0.99) })
+    }
+}
+
+impl Default for Times {
+    #[expect(clippy::expect_used, reason = "only more than five digits are refused")]
+    fn default() -> Self {
+        Self(Histogram::new(2).expect("two digits"))
+    }
+}
+
+fn push<T>(queue: &mut VecDeque<T>, newest: T, limit: usize) {
+    if queue.len() == limit {
+        queue.pop_front();
+    }
+    queue.push_back(newest);
 }
 
 /// Takes samples until the server has stopped.
@@ -58,16 +135,7 @@ pub(super) async fn record(app: Weak<AppState>) {
         let now = Instant::now();
         let revision = app.keyspace.revision();
         if let Some((then, before)) = last.replace((now, revision)) {
-            let rate = |count: f64| (10.0 * count / (now - then).as_secs_f64()).round() / 10.0;
-            let (reads, read_ms) = app.activity.reads.take();
-            let (_, write_ms) = app.activity.writes.take();
-            let writes = rate(revision.saturating_sub(before) as f64);
-            let sample = ActivitySample { writes, reads: rate(reads), write_ms, read_ms, lag: app.admin.lag() };
-            let mut samples = app.activity.samples.lock();
-            if samples.len() == SAMPLES {
-                samples.pop_front();
-            }
-            samples.push_back(sample);
+            app.activity.take_sample((now - then).as_secs_f64(), revision.saturating_sub(before), app.admin.lag());
         }
         drop(app);
         sleep(STEP).await;

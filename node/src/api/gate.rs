@@ -26,13 +26,14 @@ use tokio::time::Instant;
 use super::guesses::Guesses;
 use super::login::{self, Login, Logins};
 use crate::model::access::Needs;
-use crate::model::keys::Span;
+use crate::model::keys::{KeySet, Span};
 use crate::model::users::{Permission, UserChange, UserError, Users};
 use crate::model::{
     AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
 };
 use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
+use crate::trace::{self, Phase};
 
 /// How long a login waits for the latest users. Without a leader, it then uses those that this node has.
 const CATCH_UP: Duration = Duration::from_millis(250);
@@ -256,6 +257,7 @@ impl Gate {
     }
 
     async fn check(&self, client: Remote, credentials: &[u8]) -> Result<Option<Login>, Denial> {
+        let _phase = trace::enter(Phase::Login);
         if let Some((name, password)) = login::basic(credentials) {
             return self.log_in(client, &name, &password).await;
         }
@@ -307,6 +309,9 @@ impl Gate {
 
     /// Allows a call.
     pub(super) fn allow(&self, caller: &Caller, level: Level) -> Result<(), Denial> {
+        if let Some(name) = caller.name() {
+            trace::note_user(name);
+        }
         match (level, caller.rights(&self.users.borrow())) {
             (Level::Anyone, _) => Ok(()),
             (Level::Root, Ok(Rights::OfUser(name))) => Err(needs_root(name)),
@@ -314,17 +319,27 @@ impl Gate {
         }
     }
 
-    /// Allows the use of some keys. `keys` runs only if the caller is limited.
+    /// Allows the use of some keys. `keys` runs only if they are needed.
     pub(super) fn allow_keys(
         &self,
         caller: &Caller,
         access: Access,
         space: Space,
-        keys: impl FnOnce() -> Keys,
+        keys: impl Fn() -> Keys,
     ) -> Result<(), Denial> {
+        trace::note_target(|| Some((access, space, keys())));
         let users = self.users.borrow();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
         permitted(&users, name, Permission { access, space, keys: keys() })
+    }
+
+    /// The keys that a caller may read, for overviews.
+    pub(super) fn readable(&self, caller: &Caller, space: Space) -> Result<KeySet, Denial> {
+        let users = self.users();
+        Ok(match caller.rights(&users)? {
+            Rights::All => KeySet::of([&Keys::ALL]),
+            Rights::OfUser(name) => KeySet::of(users.granted(name, Access::Read, space)),
+        })
     }
 
     /// Allows a read of the log keyspace.
@@ -334,6 +349,7 @@ impl Gate {
 
     /// Allows a write to be proposed, or a transaction to read. The replicas check the keys of its leases.
     pub(super) fn allow_operation(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
+        trace::note_target(|| operation.first_keys().map(|(access, keys)| (access, Space::Kv, keys)));
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
         let needs = Needs::of(operation).ok_or_else(|| needs_root(name))?;

@@ -7,7 +7,9 @@ mod gate;
 mod guesses;
 pub(crate) mod http;
 mod login;
+mod observer;
 mod security;
 mod state;
+mod traffic;
 
 pub(crate) use state::AppState;

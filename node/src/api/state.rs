@@ -3,14 +3,16 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use muster_listener::{Outgoing, Tls};
+use tokio::sync::Semaphore;
 
 use super::activity::Recorder;
 use super::admission::Admission;
 use super::etcd::Etcd;
 use super::gate::Gate;
-use super::http::Metrics;
+use super::http::{Metrics, Surveys};
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
 use crate::memory;
 use crate::service::admin::Admin;
@@ -46,6 +48,11 @@ pub(crate) struct AppState {
     pub(super) events: Outgoing,
     pub(super) metrics: Metrics,
     pub(super) activity: Recorder,
+    /// A request that takes this long is logged.
+    pub(super) slow_request: Duration,
+    pub(super) surveys: Surveys,
+    /// The turns of overviews that scan many keys.
+    pub(super) inventories: Semaphore,
     /// `/readyz` reports that the node is stopping, so that load balancers choose another one.
     pub(super) stopping: AtomicBool,
     /// Tells the server when the last thread has dropped the state. So it must be the last field.
@@ -82,6 +89,9 @@ impl AppState {
             events: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
             metrics: Metrics::new(),
             activity: Recorder::default(),
+            slow_request: flags.slow_request.0,
+            surveys: Surveys::new(flags.cluster.clone()),
+            inventories: Semaphore::new(2),
             stopping: AtomicBool::new(false),
             _in_use: None,
         }

@@ -14,6 +14,7 @@ use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::count;
+use muster_common::logging::LogFormat;
 use muster_listener::TlsFlags;
 use uuid::Uuid;
 pub use value::{Listen, MAX_NAME, MAX_VALUE};
@@ -64,6 +65,12 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
           value_parser = muster_listener::host_name)]
     pub allowed_hosts: Vec<String>,
+
+    /// Let the web pages of these origins use the API, such as https://app.example.com. None by default, because such a
+    /// page can do everything that its visitor can.
+    #[arg(long, env = "MUSTER_ALLOWED_ORIGINS", value_name = "ORIGIN", value_delimiter = ',',
+          value_parser = muster_listener::origin)]
+    pub allowed_origins: Vec<String>,
 
     /// The address for other nodes: gossip on UDP, replication on TCP. By default port 8051 of all networks, even if --http
     /// is local. Port 0 works as for --http.
@@ -178,6 +185,19 @@ pub struct Flags {
     /// size of the data while a node is away or behind.
     #[arg(long, env = "MUSTER_LOG_KEEP", value_name = "SIZE", value_parser = value::mebibyte)]
     pub log_keep: Option<Size>,
+
+    /// The format of the log on standard error. Text by default, for people.
+    #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
+    pub log_format: LogFormat,
+
+    /// A further address that serves only health checks and /metrics, without TLS or credentials. None by default.
+    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR", value_parser = value::address)]
+    pub metrics_http: Option<SocketAddr>,
+
+    /// Log each request for keys or leases that takes this long, at a limited rate. 500ms by default: a healthy write
+    /// takes less, even between continents.
+    #[arg(long, env = "MUSTER_SLOW_REQUEST", value_name = "DURATION", default_value = "500ms")]
+    pub slow_request: Span,
 
     /// A TOML file that sets these flags by their long names.
     #[arg(long, env = "MUSTER_CONFIG", value_name = "FILE", global = true)]

@@ -62,7 +62,7 @@ impl Keys {
 }
 
 /// The keys from `start` up to `end`, in a form that is the same for the same keys.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
     /// The first key.
     pub start: Bytes,
@@ -96,5 +96,77 @@ impl Span {
             }
         }
         self.is_empty()
+    }
+}
+
+/// Any set of keys, as sorted spans that do not touch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeySet(Vec<Span>);
+
+impl KeySet {
+    /// The union of these keys.
+    pub fn of<'a>(parts: impl IntoIterator<Item = &'a Keys>) -> Self {
+        let mut parts: Vec<Span> = parts.into_iter().map(Span::of).filter(|span| !span.is_empty()).collect();
+        parts.sort();
+        let mut spans: Vec<Span> = Vec::new();
+        for part in parts {
+            match spans.last_mut().filter(|last| last.end.as_ref().is_none_or(|end| *end >= part.start)) {
+                Some(last) => last.end = last.end.take().zip(part.end).map(|(one, other)| one.max(other)),
+                None => spans.push(part),
+            }
+        }
+        Self(spans)
+    }
+
+    /// The part of the set that lies within `keys`.
+    pub fn within(self, keys: &Keys) -> Self {
+        let bounds = Span::of(keys);
+        let clip = |Span { start, end }| Span {
+            start: start.max(bounds.start.clone()),
+            end: end.into_iter().chain(bounds.end.clone()).min(),
+        };
+        Self(self.0.into_iter().map(clip).filter(|span| !span.is_empty()).collect())
+    }
+
+    /// Whether it has no key.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether it has this key.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let begun = self.0.partition_point(|span| span.start <= key);
+        self.0[..begun].last().is_some_and(|span| span.end.as_ref().is_none_or(|end| *end > key))
+    }
+
+    /// Its ranges in order.
+    pub fn ranges(&self) -> impl Iterator<Item = Keys> {
+        self.0.iter().cloned().map(|Span { start, end }| Keys::Range { start, end })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(prop::sample::select(&[0, 1, 255][..]), 1..3).prop_map(Bytes::from)
+    }
+
+    fn keys() -> impl Strategy<Value = Keys> {
+        let range = (key(), prop::option::of(key())).prop_map(|(start, end)| Keys::Range { start, end });
+        prop_oneof![key().prop_map(Keys::One), key().prop_map(Keys::Prefix), range]
+    }
+
+    proptest! {
+        #[test]
+        fn a_set_has_each_of_its_keys_once(parts in prop::collection::vec(keys(), 0..5), bounds in keys(), key in key()) {
+            let set = KeySet::of(&parts).within(&bounds);
+            let expected = bounds.contains(&key) && parts.iter().any(|part| part.contains(&key));
+            prop_assert_eq!(set.contains(&key), expected);
+            prop_assert_eq!(set.ranges().filter(|range| range.contains(&key)).count(), usize::from(expected));
+        }
     }
 }

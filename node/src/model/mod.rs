@@ -14,6 +14,7 @@ pub mod operation;
 pub mod reading;
 pub mod session;
 pub mod settings;
+pub(crate) mod tally;
 pub mod times;
 pub mod transaction;
 pub mod users;

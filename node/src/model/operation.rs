@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use muster_api::users::Access;
 use serde::{Deserialize, Serialize};
 
 use super::users::UserError;
@@ -78,6 +79,16 @@ impl From<Put> for Operation {
 }
 
 impl Operation {
+    /// The first keys that it names, and whether it writes any key.
+    pub fn first_keys(&self) -> Option<(Access, Keys)> {
+        Some(match self {
+            Self::Put(Put { key, .. }, _) | Self::Delete(key, _) => (Access::Write, Keys::One(key.clone())),
+            Self::DeletePrefix(prefix) => (Access::Write, Keys::Prefix(prefix.clone())),
+            Self::Txn(txn) => (if txn.only_reads() { Access::Read } else { Access::Write }, txn.first_keys()?),
+            Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => return None,
+        })
+    }
+
     /// Whether it is refused on a full disk. Deletes and compactions free space.
     pub fn needs_space(&self) -> bool {
         match self {

@@ -86,8 +86,8 @@ use types::{Node, NodeId, Raft};
 use uuid::Uuid;
 pub use view::{ClusterView, EngineRole, RaftMetrics};
 pub use wire::AdminRefusal;
-pub(crate) use wire::Refusal;
-use wire::{CALL_STREAM, Calls};
+use wire::Calls;
+pub(crate) use wire::{CALL_STREAM, Refusal};
 
 use crate::members::roster::Roster;
 use crate::peers::Peers;

@@ -22,6 +22,7 @@ use crate::members::roster::Roster;
 use crate::model::{Author, ReadError, Rejection, WriteError, settings};
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
 use crate::service::backup;
+use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
@@ -36,6 +37,7 @@ pub(crate) struct Admin {
     pub(crate) name: String,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
+    pub(crate) inspector: Arc<Inspector>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) view: Arc<ClusterView>,
@@ -232,6 +234,7 @@ impl Admin {
             disk: self.disk(),
             network: self.links(&roster),
             security: None,
+            keys: self.storage.state().keys(),
         }
     }
 

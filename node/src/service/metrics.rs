@@ -50,6 +50,9 @@ impl Admin {
 
     fn collect_keyspace(&self, into: &mut Page) {
         into.gauge("muster_revision", "Revision applied here.", self.keyspace.revision());
+        if let Some(keys) = self.storage.state().keys() {
+            into.gauge("muster_keys", "Keys in /kv.", keys);
+        }
         let oldest = self.keyspace.history().map_or(0, |history| history.oldest_revision());
         into.gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
         into.gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watches());

@@ -2,6 +2,8 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod inspector;
+pub(crate) mod inventory;
 pub mod kv;
 pub mod lifecycle;
 pub mod lock;

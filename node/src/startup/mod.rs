@@ -140,7 +140,10 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     // This comes first, because a program that reads `ready` may send a signal at once.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let keys = keys(flags)?;
+    let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(refused(address, "--metrics-http"));
     let site = Site {
+        allowed_origins: flags.allowed_origins.clone(),
+        metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
         names: flags.names(),
         allowed_hosts: flags.allowed_hosts.clone(),
         tls: flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?,
@@ -253,18 +256,20 @@ async fn bind(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, 
         (0, Some(port)) => SocketAddr::new(address.ip(), port),
         _ => address,
     };
-    let refused = |address, flag| {
-        move |cause: io::Error| match cause.kind() {
-            io::ErrorKind::AddrInUse => StartError::InUse { address, flag },
-            _ if IoCause::of(&cause).is_temporary() => StartError::System(cause),
-            _ => StartError::Listen { address, flag, cause },
-        }
-    };
     let http_at = kept(flags.http.address, http_port);
     let http = server::bind(http_at).map_err(refused(http_at, "--http"))?;
     let peer_at = kept(flags.peer, peer_port);
     let peer = port::bind(peer_at).await.map_err(refused(peer_at, "--peer"))?;
     Ok((http, peer))
+}
+
+/// Explains why the address of a flag cannot be bound.
+fn refused(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> StartError {
+    move |cause: io::Error| match cause.kind() {
+        io::ErrorKind::AddrInUse => StartError::InUse { address, flag },
+        _ if IoCause::of(&cause).is_temporary() => StartError::System(cause),
+        _ => StartError::Listen { address, flag, cause },
+    }
 }
 
 fn discover(

@@ -22,6 +22,7 @@ use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
+use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
 #[cfg(simulated)]
@@ -165,7 +166,9 @@ impl Parts {
         let lifecycle = Lifecycle::new(context.clone(), card, replication.clone(), keyspace.clone(), storage.clone());
         let lifecycle = Arc::new(lifecycle);
         let (waits_for, waiting) = watch::channel(None);
+        let inspector = Arc::new(Inspector::new(&replication));
         let admin = Admin {
+            inspector: inspector.clone(),
             name: flags.name.clone(),
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
@@ -188,7 +191,7 @@ impl Parts {
             ring: ring.ring.clone(),
             waits_for,
         };
-        joining.accept(incoming);
+        joining.accept(inspector, incoming);
         let id = joining.gossip.cluster.id();
         let gossip = joining.gossip.cluster.clone();
         Ok(Self { id, keyspace, ring, replication, lifecycle, admin: Arc::new(admin), gossip, joining })

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::memory;
 use crate::model::{ReadError, Versioned};
 use crate::storage::state::{Reader, ScanBudget, State};
+use crate::trace::{self, Phase};
 
 /// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
 const THREADS: usize = 8;
@@ -75,6 +76,7 @@ impl<S: OnDisk> DiskReads<S> {
         deadline: Instant,
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
+        let _phase = trace::enter(Phase::DiskRead);
         in_time(deadline, async { self.on_thread(wait_for_thread(&self.scans).await?, read).await }).await
     }
 
@@ -91,6 +93,7 @@ impl<S: OnDisk> DiskReads<S> {
 
     /// Reads a key. Keys that are asked for together share a thread, because waking it costs more than a read.
     pub(crate) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<S::Found, ReadError> {
+        let _phase = trace::enter(Phase::DiskRead);
         let (answer, answered) = oneshot::channel();
         let is_first = {
             let mut keys = self.keys.lock();
@@ -142,6 +145,7 @@ impl DiskReads<State> {
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, ReadError> {
+        let _phase = trace::enter(Phase::DiskRead);
         let read = Arc::new(read);
         let attempt = |permit, bytes| {
             let read = read.clone();

@@ -73,6 +73,7 @@ impl Keyspaces {
         }
         self.ring.allow_formats_of(self.state.version());
         let results = [
+            self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)),
             self.state.rest(self.disk.state()),
             self.state.maintain_values(self.disk.state()),
             self.ring.rest(self.disk.state()),

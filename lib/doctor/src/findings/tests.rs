@@ -44,6 +44,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         failures_tolerated: 1,
         voter_failures_tolerated: None,
         security: None,
+        keys: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
     }

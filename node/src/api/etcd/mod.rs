@@ -22,6 +22,7 @@ mod lease;
 mod range;
 mod watch;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -42,8 +43,10 @@ use uuid::Uuid;
 
 use super::AppState;
 use super::gate::{Caller, Level};
+use super::observer::Observer;
 use crate::model::{Freshness, ReadError, Reading};
 use crate::storage::state::Reader;
+use crate::trace::{self, Phase};
 
 /// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
 pub(super) const VERSION: &str = "3.6.0";
@@ -127,6 +130,15 @@ fn works_alone(method: Method) -> bool {
     )
 }
 
+/// Whether a method should answer promptly.
+fn is_timed(method: Method) -> bool {
+    use Method::*;
+    matches!(
+        method,
+        Range | RangeStream | Put | DeleteRange | Txn | Compact | LeaseGrant | LeaseRevoke | LeaseTimeToLive
+    )
+}
+
 /// Whether the client sends a stream of requests.
 pub(super) fn is_client_streaming(method: Method) -> bool {
     matches!(method, Method::Watch | Method::LeaseKeepAlive)
@@ -156,16 +168,13 @@ pub(super) async fn answer<R>(
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let method = head.method;
-    let came = Instant::now();
-    let reply = admit(app, head, read).await;
-    let took = came.elapsed();
+    let observer = Observer::new(app, method.name(), head.peer.and_then(|peer| peer.address), is_timed(method));
+    let reply = observer.run(pin!(admit(app, head, read))).await;
+    let took = observer.elapsed();
     let (codes, times) = &app.etcd.calls[method as usize];
     let code = reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok);
     codes[code as usize].fetch_add(1, Ordering::Relaxed);
     times.observe(took);
-    if matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn) {
-        app.activity.answered(method == Method::Range, took);
-    }
     reply
 }
 
@@ -217,7 +226,9 @@ async fn admit<R>(
     } else {
         app.gate.request_limit(&caller, app.max_request_size())
     };
+    let phase = trace::enter(Phase::Receiving);
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
+    drop(phase);
     // The client chooses how long its request takes to arrive.
     app.gate.allow(&caller, level(method))?;
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use crate::api::AppState;
 use crate::api::admission::Overloaded;
+use crate::trace::{self, Phase};
 
 /// 4 KiB suffice for a JSON body with a few short fields.
 pub(super) const SHORT: usize = 4 << 10;
@@ -52,6 +53,7 @@ pub(super) async fn read(
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
+    let _phase = trace::enter(Phase::Receiving);
     let permit = app.admission.await_client();
     let body = in_time(length, collect(payload, declared, limit, &mut share)).await?;
     permit.resume()?;

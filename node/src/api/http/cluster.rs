@@ -79,7 +79,11 @@ pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<Http
 ))]
 pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
-    Ok(answer::ok(&Status { security: Some(security::status(app)), ..app.admin.status() }))
+    Ok(answer::ok(&own_status(app)))
+}
+
+pub(super) fn own_status(app: &AppState) -> Status {
+    Status { security: Some(security::status(app)), ..app.admin.status() }
 }
 
 /// Say whether another node may stop.

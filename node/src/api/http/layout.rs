@@ -141,7 +141,7 @@ async fn with_repair(app: &AppState) -> Result<Ring, RingError> {
     Ok(ring)
 }
 
-async fn overview(app: &AppState) -> Result<Ring, RingError> {
+pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
     let layout = app.ring.layout();
     if layout.version == 0 {
         return Ok(Ring::default());

@@ -19,6 +19,7 @@ mod gateway;
 mod health;
 mod history;
 mod idempotency;
+mod inventory;
 mod kv;
 mod layout;
 mod lease;
@@ -28,12 +29,14 @@ mod query;
 mod ring;
 mod routes;
 pub(crate) mod server;
+mod survey;
 mod txn;
 mod users;
 mod watch;
 
+use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
 
 use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HeaderValue};
@@ -43,9 +46,11 @@ use error::ApiError;
 pub(super) use metrics::Metrics;
 use query::Query;
 use routes::Route;
+pub(super) use survey::Surveys;
 
 use super::AppState;
 use super::gate::{Caller, Level};
+use super::observer::Observer;
 use crate::model::ReadError;
 
 /// The destination of a request.
@@ -98,7 +103,7 @@ async fn guarded(
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
     // A cluster with keys probably has users too. With a secret, only root has come this far.
     if is_uninformed
-        && matches!(at.route, Route::Members | Route::State)
+        && matches!(at.route, Route::Members | Route::State | Route::ClusterHealth)
         && !app.gate.has_secret()
         && !app.admin.gossip.keys().takes_plain()
     {
@@ -150,34 +155,34 @@ async fn unless_left<T>(request: &HttpRequest, wait: impl Future<Output = T>) ->
 
 /// Whether a read may wait for the writes of other clients.
 fn may_wait(request: &HttpRequest) -> bool {
-    request.query_string().split('&').any(|pair| pair.starts_with("wait=") || pair.starts_with("min_revision="))
+    has_parameter(request, "wait=") || has_parameter(request, "min_revision=")
+}
+
+fn has_parameter(request: &HttpRequest, start: &str) -> bool {
+    request.query_string().split('&').any(|pair| pair.starts_with(start))
 }
 
 /// Answers any request.
 async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> HttpResponse {
-    let came = Instant::now();
     let path = request.uri().path();
     let at = Route::of(path).map(|(route, varying)| At { route, varying });
+    let route = at.map(|at| at.route);
+    let call = fmt::from_fn(|f| write!(f, "{} {}", request.method(), route.map_or("", Route::template)));
+    let is_timed = route.is_some_and(Route::is_timed) && !has_parameter(request, "wait=");
+    let observer = Observer::new(app, call, request.head().peer_addr, is_timed);
     let answered = match (at, app.admission.request(at.is_some_and(|at| at.route.is_monitoring()))) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
         (Some(at), Ok(_share)) if only_reads(request) && may_wait(request) => {
-            Box::pin(unless_left(request, guarded(app, request, payload, at))).await.flatten()
+            observer.run(Box::pin(unless_left(request, guarded(app, request, payload, at)))).await.flatten()
         }
-        (Some(at), Ok(_share)) => guarded(app, request, payload, at).await,
+        (Some(at), Ok(_share)) => observer.run(pin!(guarded(app, request, payload, at))).await,
     };
     let response = match answered {
         Ok(response) => response,
         Err(error) if only_reads(request) => error.into_response(),
         Err(error) => error.of_write().into_response(),
     };
-    let route = at.map(|at| at.route);
-    let took = came.elapsed();
-    app.metrics.answered(route, request.method(), &response, took);
-    if matches!(route, Some(Route::Key | Route::Keys | Route::Txn | Route::RingKey | Route::RingKeys))
-        && !request.query_string().contains("wait=")
-    {
-        app.activity.answered(only_reads(request), took);
-    }
+    app.metrics.answered(route, request.method(), &response, observer.elapsed());
     response
 }

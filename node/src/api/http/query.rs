@@ -86,6 +86,16 @@ impl<'a> Query<'a> {
         page(self.number("limit")?)
     }
 
+    /// Takes `depth`, a number of folders from 1 to `max`.
+    pub(super) fn depth(&mut self, max: usize) -> Result<Option<usize>, ApiError> {
+        match self.number("depth")? {
+            Some(depth) if !(1..=max as u64).contains(&depth) => {
+                Err(bad("depth", &depth.to_string(), &format!("it must be 1 to {max}")))
+            }
+            depth => Ok(depth.map(|depth| depth as usize)),
+        }
+    }
+
     /// Takes a duration.
     pub(super) fn duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };

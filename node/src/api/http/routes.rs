@@ -15,7 +15,8 @@ use futures_util::future::LocalBoxFuture;
 
 use super::error::ApiError;
 use super::{
-    cluster, dashboard, gateway, health, history, kv, layout, lease, metrics, openapi, ring, txn, users, watch,
+    cluster, dashboard, gateway, health, history, inventory, kv, layout, lease, metrics, openapi, ring, survey, txn,
+    users, watch,
 };
 use crate::api::AppState;
 use crate::api::gate::Level;
@@ -109,7 +110,14 @@ routes! {
     RevisionAt "/revision" { GET | HEAD by User => history::revision(app, request), }
     PauseRetention "/retention/pause" { POST by User => history::pause(app, request, payload), }
 
-    Leases "/leases" { POST by User => lease::grant(app, request, payload), }
+    Usage "/usage" {
+        GET | HEAD by User => inventory::usage(app, request),
+    }
+    Locks "/locks" {
+        GET | HEAD by User => inventory::locks(app, request),
+    }
+    Leases "/leases" {
+        GET | HEAD by User => inventory::leases(app, request), POST by User => lease::grant(app, request, payload), }
     Renew "/leases/{id}/renew" with slashes { POST by User => lease::renew(app, request, part), }
     Lease "/leases/{id}" with slashes {
         GET | HEAD by User => lease::get(app, request, part),
@@ -128,6 +136,12 @@ routes! {
     Leader "/cluster/leader" { GET | HEAD by User => cluster::leader(app, request), }
     Transfer "/cluster/leader/transfer" { POST by Root => cluster::transfer(app, request, payload), }
     Status "/cluster/status" { GET | HEAD by User => cluster::status(app, request), }
+    ClusterHealth "/cluster/health" {
+        GET | HEAD by User => survey::health(app, request),
+    }
+    Traffic "/cluster/traffic" {
+        GET | HEAD by User => survey::traffic(app, request),
+    }
     SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User => cluster::safe_to_stop(app, request), }
     Activity "/cluster/activity" { GET | HEAD by User => cluster::activity(app, request), }
     Config "/cluster/config" { GET | HEAD by User => cluster::config(app, request), }
@@ -181,6 +195,12 @@ impl Route {
     /// Whether monitoring uses it. Such requests are admitted under any load.
     pub(super) fn is_monitoring(self) -> bool {
         matches!(self, Self::Live | Self::LiveCheck | Self::Ready | Self::ReadyCheck | Self::Health | Self::Metrics)
+    }
+
+    /// Whether it should answer promptly. etcd's API times the calls of the gateway itself.
+    pub(super) fn is_timed(self) -> bool {
+        use Route::*;
+        matches!(self, Key | Keys | RingKey | RingKeys | Txn | History | Compact | Leases | Lease | Renew)
     }
 
     /// The value of the `Allow` header.

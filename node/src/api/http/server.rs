@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_web::HttpRequest;
@@ -76,6 +76,8 @@ impl Bound {
         let node = (answer::NODE, answer::id(app.admin.view.me()));
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
+        app.admin.inspector.answer_with(Arc::<AppState>::downgrade(&app));
+        tokio::spawn(keep_staleness_low(Arc::downgrade(&app)));
         tokio::spawn(activity::record(Arc::downgrade(&app)));
         tokio::spawn(security::keep_users_required(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
@@ -127,5 +129,14 @@ impl Running {
         let _ = task.await;
         // The threads end a moment after the server has stopped.
         let _: Option<Infallible> = released.recv().await;
+    }
+}
+
+/// Only reads renew the bound in `Muster-Staleness-Ms`. Without this task, an idle time would look like an outage.
+async fn keep_staleness_low(app: Weak<AppState>) {
+    while let Some(app) = app.upgrade() {
+        app.keyspace.renew_staleness();
+        drop(app);
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

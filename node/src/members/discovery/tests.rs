@@ -38,6 +38,8 @@ impl Running {
             tls: Default::default(),
             registry_token: None,
             config: None,
+            log_format: Default::default(),
+            metrics_http: None,
         };
         let (stop, stopped) = oneshot::channel();
         let (tell, told) = std::sync::mpsc::channel();

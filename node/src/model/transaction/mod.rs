@@ -172,6 +172,16 @@ impl Txn {
         self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
     }
 
+    /// The keys of its first step, or else of its first condition.
+    pub fn first_keys(&self) -> Option<Keys> {
+        match self.then.first().or(self.otherwise.first()) {
+            Some(Step::Put(put)) => Some(Keys::One(put.key.clone())),
+            Some(Step::Delete(keys) | Step::Read(PageQuery { keys, .. })) => Some(keys.clone()),
+            Some(Step::Txn(nested)) => nested.first_keys(),
+            None => self.compares.first().map(|compare| compare.keys.clone()),
+        }
+    }
+
     /// Checks the size of all branches, and that none changes a key twice.
     pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
         if !self.fits(max_operations, MAX_DEPTH) {

@@ -31,6 +31,11 @@ impl Keyspace {
         Ok(self.ask_lessor(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
     }
 
+    /// The time of a lease.
+    pub async fn lease_time(&self, id: LeaseId, timeout: Duration) -> Result<LeaseTime, ReadError> {
+        self.ask_lessor(LeaseCall { id, renew: false }, Instant::now() + timeout).await
+    }
+
     /// The time of a lease, and up to `limit` of its keys.
     pub async fn lease(
         &self,
@@ -40,7 +45,7 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<(LeaseTime, Vec<Bytes>), ReadError> {
         let deadline = Instant::now() + timeout;
-        let time = self.ask_lessor(LeaseCall { id, renew: false }, deadline).await?;
+        let time = self.lease_time(id, timeout).await?;
         self.linearize(deadline).await?;
         let keys = move |state: &State| Ok(state.reader()?.leased(id, start_after.as_deref(), limit)?);
         Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))

@@ -27,6 +27,7 @@ use crate::service::watch::Watches;
 use crate::storage::Storage;
 use crate::storage::disk_reads::DiskReads;
 use crate::storage::state::{History, Progress, State};
+use crate::trace::{self, Phase};
 
 /// The pause before a request tries again whose leader refused it or was not reached.
 const RETRY: Duration = Duration::from_millis(20);
@@ -226,6 +227,7 @@ impl Keyspace {
         deadline: Instant,
         ask: impl Fn() -> F,
     ) -> Result<T, ReadError> {
+        let _phase = trace::enter(Phase::Confirmation);
         let mut leadership = self.view.leadership();
         loop {
             if Instant::now() >= deadline {
@@ -250,6 +252,7 @@ impl Keyspace {
 
     /// Waits before a request tries again that `leader` refused. False: the request has to end.
     async fn may_retry<T>(&self, leadership: &mut watch::Receiver<T>, leader: Option<Uuid>, deadline: Instant) -> bool {
+        let _phase = trace::enter(Phase::Leaderless);
         tokio::select! {
             // The channel closes when the engine has stopped, for example after a disk failure. Trying again would never
             // pause.

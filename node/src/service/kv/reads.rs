@@ -14,6 +14,7 @@ use crate::raft::Point;
 use crate::service::watch::Watcher;
 use crate::storage::disk_reads::in_time;
 use crate::storage::state::{Hold, Progress, Reader, Version};
+use crate::trace::{self, Phase};
 use crate::uptime::Uptime;
 
 impl Keyspace {
@@ -176,6 +177,11 @@ impl Keyspace {
         }
     }
 
+    /// Has the bound on the staleness renewed, as a read would.
+    pub(crate) fn renew_staleness(&self) {
+        self.reads.fresh_at();
+    }
+
     fn reading<T>(&self, data: T, revision: u64, fresh_at: Option<Uptime>) -> Reading<T> {
         let staleness = fresh_at.map(Uptime::elapsed);
         Reading { data, revision, staleness, leader: self.view.leader() }
@@ -207,6 +213,7 @@ impl Keyspace {
         if self.revision() >= revision {
             return Ok(());
         }
+        let _phase = trace::enter(Phase::CatchUp);
         let reached = tokio::select! {
             reached = timeout_at(deadline, self.arrivals.reached(revision)) => reached.is_ok(),
             stopping = self.stopped() => return Err(stopping),
@@ -221,6 +228,7 @@ impl Keyspace {
     }
 
     async fn wait_applied(&self, point: Point, deadline: Instant) -> Result<(), ReadError> {
+        let _phase = trace::enter(Phase::CatchUp);
         let mut progress = self.progress.clone();
         let reached = |progress: &Progress| progress.applied.is_some_and(|applied| applied.index >= point.index);
         match timeout_at(deadline, progress.wait_for(reached)).await {

@@ -15,6 +15,7 @@ use crate::model::{
 use crate::raft::Refusal;
 use crate::storage::disk_reads::in_time;
 use crate::storage::state::Reader;
+use crate::trace::{self, Phase};
 
 impl Keyspace {
     /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
@@ -162,6 +163,7 @@ impl Keyspace {
     /// A write without a session or a key gets a number in this node's own session. If the leader changes meanwhile,
     /// this node can send the write to the next one, and a plain HTTP client still gets a clear answer.
     async fn submit(&self, command: Command, mut origin: Origin, deadline: Instant) -> Result<Outcome, WriteError> {
+        let _phase = trace::enter(Phase::Commit);
         let mut leadership = self.view.leadership();
         let mut uncertain = false;
         // Once the ticket is dropped, replicas may refuse to apply the write.

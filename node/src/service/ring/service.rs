@@ -37,6 +37,7 @@ use crate::raft::Replication;
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
 use crate::storage::ring::Failure;
+use crate::trace::{self, Phase};
 
 /// How long another node may take to send the status of its repair, which it has in memory.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -112,6 +113,7 @@ impl Ring {
 
     /// Reads or writes a key, see [`Coordinator::request`].
     pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
+        let _phase = trace::enter(Phase::Owners);
         self.coordinator.request(request).await
     }
 
@@ -123,6 +125,7 @@ impl Ring {
 
     /// Lists keys, see [`list::list`].
     pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<Keys, RingError> {
+        let _phase = trace::enter(Phase::Owners);
         self.planner.find_ring().await?;
         Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
     }

@@ -12,27 +12,29 @@ use crate::members::roster::Roster;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
-use crate::raft::Replication;
+use crate::raft::{CALL_STREAM, Replication};
+use crate::service::inspector::{INSPECT_STREAM, Inspector};
 use crate::service::ring::{RING_STREAM, Ring};
 use crate::storage::Storage;
 
+/// The parts of a node that serve its peers.
+#[derive(Clone)]
+pub(super) struct PeerServices {
+    pub(super) storage: Arc<Storage>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) ring: Arc<Ring>,
+    pub(super) inspector: Arc<Inspector>,
+    pub(super) members: watch::Receiver<Arc<Roster>>,
+}
+
 /// Serves each connection on a task of its own, until gossip has ended.
-pub(super) async fn accept(
-    storage: Arc<Storage>,
-    replication: Arc<Replication>,
-    ring: Arc<Ring>,
-    members: watch::Receiver<Arc<Roster>>,
-    mut incoming: mpsc::Receiver<IncomingStream>,
-) {
+pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<IncomingStream>) {
     let mut limits = ConnectionLimits::default();
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
-        let storage = storage.clone();
-        let replication = replication.clone();
-        let ring = ring.clone();
-        let members = members.clone();
+        let services = services.clone();
         let serving = tokio::spawn(async move {
-            if let Err(error) = serve(&storage, &replication, &ring, members, from, kind, stream).await {
+            if let Err(error) = serve(services, from, kind, stream).await {
                 debug!("a stream of kind {kind} from {from} ended: {error}");
             }
         });
@@ -40,15 +42,8 @@ pub(super) async fn accept(
     }
 }
 
-async fn serve(
-    storage: &Storage,
-    replication: &Replication,
-    ring: &Ring,
-    mut members: watch::Receiver<Arc<Roster>>,
-    from: Uuid,
-    kind: u8,
-    mut stream: PeerStream,
-) -> io::Result<()> {
+async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
+    let PeerServices { storage, replication, ring, inspector, mut members } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
     let why_refused = |roster: &Roster| roster.members.get(&from)?.card.outdated_warning();
     let refusal = why_refused(&members.borrow());
@@ -61,13 +56,15 @@ async fn serve(
         _ => Ok(()),
     };
     let welcome = match joined {
-        Ok(()) => replication.welcome(kind, &hello),
+        // A node that must not vote still answers calls and questions.
+        Ok(()) => replication.welcome(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
         Err(error) => Welcome::NotReady(error.to_string()),
     };
     greeting::answer(&mut stream, &welcome).await?;
     let serving = async {
         match welcome {
             Welcome::Granted if kind == RING_STREAM => ring.serve(from, stream).await,
+            Welcome::Granted if kind == INSPECT_STREAM => inspector.serve(stream).await,
             Welcome::Granted => replication.serve(from, kind, stream).await,
             _ => Ok(()),
         }

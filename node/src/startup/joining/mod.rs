@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use crate::members::context::Context;
 use crate::members::gossip::Gossip;
 use crate::raft::Replication;
+use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
 use crate::startup::StartError;
@@ -42,11 +43,15 @@ pub struct Joining {
 
 impl Joining {
     /// Serves the connections that peers open, from now on.
-    pub(crate) fn accept(&self, incoming: mpsc::Receiver<IncomingStream>) {
-        let members = self.gossip.members.clone();
-        let accepting =
-            incoming::accept(self.storage.clone(), self.replication.clone(), self.ring.clone(), members, incoming);
-        tokio::spawn(accepting);
+    pub(crate) fn accept(&self, inspector: Arc<Inspector>, incoming: mpsc::Receiver<IncomingStream>) {
+        let services = incoming::PeerServices {
+            storage: self.storage.clone(),
+            replication: self.replication.clone(),
+            ring: self.ring.clone(),
+            inspector,
+            members: self.gossip.members.clone(),
+        };
+        tokio::spawn(incoming::accept(services, incoming));
     }
 
     /// Founds or joins the cluster if there is none on the disk. Returns only when the node has to stop.

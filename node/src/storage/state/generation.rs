@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use muster_cluster::world;
 
 use super::engine::Engine;
+use super::key_count::KeyCount;
 use super::rows::APPLIED;
 use super::{REPLACE, StateError, applied, intact};
 use crate::storage::log::{create_dir, sync_dir};
@@ -29,6 +30,7 @@ pub(in crate::storage) struct Generation {
     pub(super) number: u64,
     pub(in crate::storage) dir: PathBuf,
     engine: Option<Engine>,
+    pub(super) key_count: KeyCount,
     /// Its directory is deleted when it is dropped.
     doomed: AtomicBool,
     /// Held until the engine is closed. The engine itself does not notice another one in its directory.
@@ -96,7 +98,14 @@ impl Generation {
             other => OpenError::damaged(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
         })?;
         engine.open_values()?;
-        Ok(Self { number, dir, engine: Some(engine), doomed: AtomicBool::new(false), _lock: lock })
+        Ok(Self {
+            number,
+            dir,
+            engine: Some(engine),
+            key_count: KeyCount::default(),
+            doomed: AtomicBool::new(false),
+            _lock: lock,
+        })
     }
 
     /// Makes this the state, also after a crash.

@@ -35,6 +35,7 @@ mod garbage;
 mod generation;
 mod history;
 mod intact;
+mod key_count;
 mod pace;
 mod read;
 mod reader;

@@ -181,6 +181,7 @@ impl Applier<'_> {
             }
         };
         let stored = self.store(&put.key, row)?;
+        self.batch.added_keys += i64::from(before.is_none());
         self.record(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
         Ok(())
     }
@@ -232,6 +233,7 @@ impl Applier<'_> {
         }
         self.record(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
         self.set(rows::row(KEY, key), None);
+        self.batch.added_keys -= 1;
         Ok(())
     }
 

@@ -91,6 +91,8 @@ struct Batch {
     timers: Vec<(LeaseId, Option<Timer>)>,
     /// One of its revisions changes several keys.
     has_several: bool,
+    /// The keys that it creates, less those that it deletes.
+    added_keys: i64,
 }
 
 impl Batch {
@@ -172,6 +174,7 @@ impl<'a> Applier<'a> {
         batch.rows.insert(APPLIED.to_vec(), Some(encode(applied)?));
         self.state.avoid_cache.fetch_or(batch.has_several || applied.is_amid_a_write(), Ordering::SeqCst);
         engine.commit(&batch.rows, applied.position)?;
+        self.generation.key_count.add(batch.added_keys);
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
                 let whole = value.map(|stored| batch.separated.remove(&row).unwrap_or(stored));

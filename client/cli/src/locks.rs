@@ -1,0 +1,39 @@
+//! `muster locks`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::lease::HeldLock;
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// List the locks and elections that have a holder, also those of etcd's clients
+///
+/// The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster locks")]
+pub(crate) struct Locks {}
+
+impl Locks {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let row = |HeldLock { name, key, token, lease, waiting }: &HeldLock| {
+            [
+                output::escaped(name.as_bytes()),
+                waiting.to_string(),
+                token.to_string(),
+                lease.to_string(),
+                output::escaped(key.as_bytes()),
+            ]
+        };
+        let mut after = None;
+        loop {
+            let page = client.locks(after.as_ref()).await?;
+            output::page(format, ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"], &page.locks, row, after.is_none())?;
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Which prefixes are big, and which prefixes and clients are busy: `/usage` and `/cluster/traffic`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Key;
+use crate::users::Space;
+
+/// An answer has at most this many rows in each list.
+pub const MAX_ROWS: usize = 500;
+
+/// Nodes count requests by the first three folders of their keys.
+pub const MAX_TRAFFIC_DEPTH: usize = 3;
+
+/// Answer to `GET /usage`. It covers only the keys that the user may read.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Usage {
+    /// The largest groups first.
+    pub groups: Vec<KeyGroup>,
+    /// All keys, also those that `groups` leaves out.
+    pub total: Stored,
+}
+
+/// The keys below a folder, or a single key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyGroup {
+    /// The folder with its last slash, or the key.
+    pub prefix: Key,
+    /// Their size.
+    #[serde(flatten)]
+    pub stored: Stored,
+}
+
+/// An amount of live data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Stored {
+    /// The number of keys.
+    pub keys: u64,
+    /// The bytes of their names and values, in one copy and without the history.
+    pub bytes: u64,
+}
+
+/// Answer to `GET /cluster/traffic`: the requests for keys at all nodes, in the last ten seconds. Without the role `root`,
+/// a user sees only its own requests.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Traffic {
+    /// The busiest first.
+    pub prefixes: Vec<PrefixTraffic>,
+    /// The busiest first.
+    pub clients: Vec<ClientTraffic>,
+    /// The names of the nodes that have not answered. Their requests are missing.
+    pub silent: Vec<String>,
+}
+
+/// The requests for the keys of a folder.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PrefixTraffic {
+    /// Its keyspace.
+    pub keyspace: Space,
+    /// The folder. It also counts those of its subfolders that are too quiet for a row of their own.
+    pub prefix: Key,
+    /// Its requests.
+    #[serde(flatten)]
+    pub requests: Requests,
+}
+
+/// The requests of a user from one address.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClientTraffic {
+    /// The user, if there is one.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub user: Option<String>,
+    /// The IP address; `null` for the sum of many quiet clients.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub address: Option<String>,
+    /// Its requests.
+    #[serde(flatten)]
+    pub requests: Requests,
+}
+
+/// Requests per second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Requests {
+    /// Reads, listings, and transactions that only read.
+    pub reads: f64,
+    /// Puts, deletes and other transactions.
+    pub writes: f64,
+}

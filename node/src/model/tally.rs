@@ -1,0 +1,115 @@
+//! Sums by group, in bounded memory. A full table keeps its heaviest groups, and adds the others to wider groups:
+//!
+//! ```text
+//! jobs/ 900, users/1/ 2, users/2/ 1, users/3/ 1    ──>    jobs/ 900, users/ 4
+//! ```
+//!
+//! - The sum over all groups is exact.
+//! - If the groups arrive one after the other, the [`MAX_ROWS`] heaviest ones are exact too.
+
+use std::collections::BTreeMap;
+
+use muster_api::usage::{MAX_ROWS, Requests, Stored};
+
+const CAPACITY: usize = 4 * MAX_ROWS;
+
+/// The name of a row.
+pub(crate) trait Group: Ord {
+    /// A group that includes this one. Repeated calls must lead to one of a few widest groups.
+    fn wider(self) -> Self;
+}
+
+/// The numbers of a row.
+pub(crate) trait Amount: Default + Copy {
+    fn add(&mut self, other: Self);
+    fn weight(&self) -> f64;
+}
+
+/// The table.
+#[derive(Debug, Clone)]
+pub(crate) struct Tally<G, A>(BTreeMap<G, A>);
+
+impl<G: Group, A: Amount> Tally<G, A> {
+    pub(crate) fn add(&mut self, group: G, amount: A) {
+        if self.0.len() >= CAPACITY && !self.0.contains_key(&group) {
+            self.shrink();
+        }
+        self.0.entry(group).or_default().add(amount);
+    }
+
+    /// The rows, the heaviest first.
+    pub(crate) fn into_rows(self) -> Vec<(G, A)> {
+        let mut rows = Vec::from_iter(self.0);
+        rows.sort_by(|(_, one), (_, other)| other.weight().total_cmp(&one.weight()));
+        rows
+    }
+
+    fn shrink(&mut self) {
+        while self.0.len() > CAPACITY / 2 {
+            for (rank, (group, amount)) in std::mem::take(self).into_rows().into_iter().enumerate() {
+                // One more row stays, because the sum of the light groups may be among the heaviest.
+                let group = if rank <= MAX_ROWS { group } else { group.wider() };
+                self.0.entry(group).or_default().add(amount);
+            }
+        }
+    }
+}
+
+impl<G, A> Default for Tally<G, A> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+/// `None` stands for all other groups.
+impl<T: Ord> Group for Option<T> {
+    fn wider(self) -> Self {
+        None
+    }
+}
+
+impl Amount for Stored {
+    fn add(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+    }
+
+    fn weight(&self) -> f64 {
+        self.bytes as f64
+    }
+}
+
+impl Amount for Requests {
+    fn add(&mut self, other: Self) {
+        self.reads += other.reads;
+        self.writes += other.writes;
+    }
+
+    fn weight(&self) -> f64 {
+        self.reads + self.writes
+    }
+}
+
+/// The lengths of the folders above a key: 2 and 4 for `a/b/c`. A slash at the start ends no folder.
+pub(crate) fn folder_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+    (2..=key.len()).filter(|end| key[end - 1] == b'/')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_keeps_the_sum_and_the_heaviest_groups() {
+        let bytes = |group: u64| group * 7_919 % 10_000;
+        let mut tally = Tally::default();
+        for group in (0..10_000).flat_map(|group| [group; 2]) {
+            tally.add(Some(group), Stored { keys: 1, bytes: bytes(group) });
+            assert!(tally.0.len() <= CAPACITY);
+        }
+        let rows = tally.into_rows();
+        assert_eq!(rows.iter().map(|(_, stored)| stored.keys).sum::<u64>(), 20_000);
+        let heaviest = rows.iter().filter(|(group, _)| group.is_some()).map(|(_, stored)| stored.bytes / 2);
+        assert!(heaviest.take(MAX_ROWS).eq((0..10_000).rev().take(MAX_ROWS)));
+    }
+}
