@@ -16,6 +16,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic of the harness is the verdict of the test")]
 
 pub mod binaries;
+pub mod browser;
 pub mod cli;
 pub mod clock;
 pub mod cluster;

@@ -37,3 +37,9 @@ async fn backup() {
 async fn secret() {
     run("secret", "").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and the ports 8160 to 8162"]
+async fn monitoring() {
+    run("monitoring", "").await;
+}

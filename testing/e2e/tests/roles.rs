@@ -35,7 +35,10 @@ const TABLE: &[Row] = &[
     (ANYONE, &["GET /livez", "GET /readyz", "GET /livez/serializable_read", "GET /readyz/linearizable_read",
                "GET /health", "GET /version", "GET /metrics", "GET /openapi.json"],
         &[(Method::AuthStatus, "{}"), (Method::Authenticate, "{}"), (Method::HealthCheck, "{}"), (Method::HealthWatch, "{}")]),
-    (USERS, &["GET /cluster/safe-to-stop"], &[]),
+    (USERS, &["GET /cluster/safe-to-stop", "GET /cluster/health", "GET /revision"], &[]),
+    // These answers depend on the caller: see monitoring.rs.
+    (USERS, &["GET /cluster/traffic", "GET /usage", "GET /leases", "GET /locks"], &[]),
+    (OWNER, &[r#"POST /retention/pause {"prefix":"a/"}"#], &[]),
     (USERS, &["GET /", "GET /users", "GET /cluster/members", "GET /cluster/state", "GET /cluster/leader", "GET /cluster/status",
               "GET /cluster/activity", "GET /cluster/config", "GET /cluster/ring", r#"POST /leases {"ttl":"9s"}"#, r#"POST /login {"ttl":"0s"}"#],
         &[(Method::MemberList, "{}"), (Method::Status, "{}"), (Method::Alarm, "{}"), (Method::LeaseGrant, r#"{"TTL":9}"#),

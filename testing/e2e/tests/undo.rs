@@ -132,7 +132,7 @@ async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
     let etcd = etcd::connect(&url).await.unwrap();
     let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
     let long_key = format!("p/{}", "k".repeat(2_000));
-    etcd::put(&etcd, &long_key, &"v".repeat(1_200_000), 0).await;
+    etcd::put(&etcd, long_key.clone(), "v".repeat(1_200_000), 0).await;
     client.put(format!("p/lock/{:x}", lease.0), "").lease(lease).await.unwrap();
     assert!(!muster(&["-e", &url, "export"]).await.exits(0).out.contains("p/lock"));
     let target = client.delete_prefix("p/").await.unwrap().revision - 1;

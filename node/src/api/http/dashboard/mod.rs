@@ -12,7 +12,27 @@ use super::error::ApiError;
 use super::openapi::responses::*;
 use super::query::Query;
 
-const PAGE: &str = include_str!("page.html");
+const STYLE: &str = include_str!("style.css");
+
+/// The libraries, the helpers, one file for each view, and the code that chooses the view.
+const SCRIPT: &str = concat!(
+    "/*\n",
+    include_str!("vendor/LICENSES"),
+    "*/\n",
+    include_str!("vendor/dygraph.min.js"),
+    include_str!("vendor/diff.js"),
+    include_str!("common.js"),
+    include_str!("health.js"),
+    include_str!("charts.js"),
+    include_str!("keys.js"),
+    include_str!("key.js"),
+    include_str!("events.js"),
+    include_str!("usage.js"),
+    include_str!("leases.js"),
+    include_str!("ring.js"),
+    include_str!("main.js"),
+);
+
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 
 /// The dashboard.
@@ -35,5 +55,5 @@ pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError>
         .insert_header((header::CONTENT_SECURITY_POLICY, policy))
         .insert_header((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
         .insert_header((header::REFERRER_POLICY, "no-referrer"))
-        .body(PAGE.replace("NONCE", &nonce)))
+        .body(format!(include_str!("page.html"), nonce = nonce, style = STYLE, script = SCRIPT)))
 }

@@ -1,0 +1,164 @@
+//! The dashboard of real clusters in a real browser, and web pages of other sites.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use muster_e2e::browser::Browser;
+use muster_e2e::cli::muster;
+use muster_e2e::{Cluster, Plan};
+use serde_json::json;
+
+use crate::monitoring::add_reader;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
+    let mut cluster = Plan::new(3).lay();
+    cluster.registry.start().await;
+    for (node, zone) in cluster.nodes.iter_mut().zip(["east", "west", "north"]) {
+        node.process.args_mut().extend(["--zone".to_owned(), zone.to_owned()]);
+        node.start().await;
+    }
+    cluster.settled().await;
+    cluster.client().ring().put("k", "v").await.unwrap();
+    let mut browser = Browser::start();
+    browser.open(&cluster.nodes[0].url("/"));
+    browser.shows(".facts", "3 of 3");
+    browser.shows(".zones h2", "Zone west");
+    browser.shows(".node.good", "leader");
+    browser.shows(".legend", "99th percentile");
+    browser.shows(".dygraph-axis-label-x", ":");
+    browser.fits("healthy", ".finding");
+
+    cluster.nodes[2].kill();
+    browser.shows("#verdict.warning", "No answer from 1 node");
+    browser.shows(".node.critical", "down");
+    let finding = "n3 is down and still counted as a voter";
+    browser.shows(".finding", finding);
+    assert!(muster(&["-e", &cluster.endpoint(0), "doctor"]).await.exits(1).out.contains(finding));
+    browser.fits("dead-node", ".node.critical");
+    browser.until("document.querySelector('.node.good').click(), true");
+    browser.shows("td", "connected");
+    browser.fits("node", ".facts");
+    browser.click("Ring");
+    browser.shows("td", "n3 down");
+    browser.fits("ring", "td");
+
+    browser.click("Health");
+    cluster.nodes[1].process.pause();
+    browser.shows("#verdict.critical", "Requests fail");
+    browser.shows(".finding", "1 of 3 voters are alive");
+    browser.shows(".facts", "No leader");
+    browser.fits("no-majority", ".finding");
+
+    cluster.nodes[0].kill();
+    browser.shows("#notice", "This node does not answer. The data is from");
+    browser.shows("#verdict", "Health unknown");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn keys_are_browsed_compared_and_changed() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for number in 0..120 {
+        client.put(format!("jobs/{number:03}"), "").await.unwrap();
+    }
+    client.put(b"\xff&", [255, 13]).await.unwrap();
+    client.put("long".repeat(40), "").await.unwrap();
+    let blue = r#"{"color":"blue","size":1}"#;
+    let first = client.put("web/mode", blue).content_type("application/json").await.unwrap().revision;
+    client.put("web/mode", r#"{"color":"<b>green</b>","size":1}"#).await.unwrap();
+    let mut browser = Browser::start();
+    browser.open(&cluster.nodes[0].url("/#/keys"));
+    browser.fits("keys", "td");
+    for text in [r"\xff&", "Edit", "Save"] {
+        browser.click(text);
+    }
+    browser.shows("small", "The value is the same");
+    for text in ["/kv", "jobs/", "Next page", "119", "/kv", "web/", "mode"] {
+        browser.click(text);
+    }
+    browser.shows("del", "blue");
+    browser.shows("ins", "<b>green</b>");
+    browser.fits("key", "ins");
+
+    browser.click(&first.to_string());
+    browser.shows("p", "Saving it brings it back");
+    browser.click("Edit");
+    browser.click("Save");
+    browser.shows("ins", "blue");
+    browser.click("Delete");
+    assert!(browser.questions[0].contains("web/mode"));
+    let kept = client.get("web/mode").await.unwrap().unwrap();
+    assert_eq!((&kept.value[..], kept.content_type.as_deref()), (blue.as_bytes(), Some("application/json")));
+
+    browser.confirms = true;
+    client.put("web/mode", "newer").await.unwrap();
+    browser.click("Delete");
+    browser.shows("p", "Another client has changed this key");
+    browser.open(&cluster.nodes[0].url("/#/key?key=web/mode"));
+    browser.shows("pre", "newer");
+    browser.click("Delete");
+    browser.shows("small", "This key does not exist");
+
+    for value in ["apples", "pears"] {
+        client.ring().put("carts/1", value).context("none").await.unwrap();
+    }
+    browser.open(&cluster.nodes[0].url("/#/keys?keyspace=ring"));
+    browser.click("carts/");
+    browser.click("1");
+    browser.shows("del", "apples");
+    browser.click("Delete");
+    browser.shows("small", "This key does not exist");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn a_user_sees_only_the_permitted_keys_in_each_view() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    cluster.http.put(node.url("/kv/hidden?ttl=1h"), "").ok().await;
+    cluster.http.post(node.url("/locks/a"), &json!({"ttl": "1h"})).ok().await;
+    add_reader(&cluster).await;
+    let mut browser = Browser::start();
+    browser.open(&node.url("/#/events?prefix=a/").replace("://", "://ann:secret@"));
+    browser.shows("p", "Watching");
+    muster(&["-e", &node.url(""), "-u", "root:secret", "put", "a/k", "fresh"]).await.exits(0);
+    browser.shows("td", "fresh");
+    for (view, text) in [("Keys", "You may read only"), ("Usage", "Total"), ("Leases and locks", "Waiting")] {
+        browser.click(view);
+        browser.shows("table", text);
+        browser.until("!/Loading|hidden/.test(document.body.innerText)");
+        browser.fits(view, "td");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn only_pages_of_allowed_origins_use_the_api() {
+    // Any document of another server can run the scripts.
+    let site = Cluster::start(1).await;
+    let origin = site.nodes[0].url("");
+    let cluster = Plan::new(1).args(&["--allowed-origins", &origin]).start().await;
+    let api = cluster.nodes[0].url("");
+    let mut browser = Browser::start();
+    browser.open(&format!("{origin}/version"));
+    browser.shows("body", "etcd");
+    browser.evaluate(&format!(
+        "source = new EventSource('{api}/watch'); source.addEventListener('put', e => seen = e.data)"
+    ));
+    browser.until("source.readyState === EventSource.OPEN");
+    let put = format!("fetch('{api}/kv/k', {{method: 'PUT', headers: {{'If-None-Match': '*'}}, body: 'secret'}})");
+    assert_eq!(browser.evaluate(&format!("{put}.then(answer => answer.headers.get('ETag'))")), "\"2\"");
+    browser.until("JSON.parse(seen).key === 'k'");
+
+    browser.open(&format!("{}/livez", origin.replace("127.0.0.1", "localhost")));
+    browser.shows("body", "checks");
+    assert_eq!(browser.evaluate(&format!("fetch('{api}/kv/k').catch(() => 'refused')")), "refused");
+    let post = format!("fetch('{api}/kv/k', {{method: 'POST', mode: 'no-cors', body: 'x'}}).then(() => 'sent')");
+    assert_eq!(browser.evaluate(&post), "sent");
+    assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, "secret");
+
+    // A name that resolves to this machine makes both one site (DNS rebinding).
+    browser.open(&format!("{}/kv/k", api.replace("127.0.0.1", "evil.example")));
+    browser.shows("body", "does not know the host name");
+}

@@ -1,0 +1,156 @@
+//! What is big, busy or slow: `du`, `top`, the lists of leases and locks, the log, and the port for metrics.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::time::Duration;
+
+use muster_api::lease::{LeasePage, LockPage};
+use muster_e2e::cli::{muster, muster_reading};
+use muster_e2e::cluster::SOON;
+use muster_e2e::http::Http;
+use muster_e2e::process::Process;
+use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
+use serde_json::{Value, json};
+
+/// Runs a command at the first node, and returns its plain output. All passwords are `secret`.
+async fn run_as(cluster: &Cluster, user: &str, command: &str) -> String {
+    let line = format!("-e {} --no-discovery -u {user}:secret -o plain {command}", cluster.endpoint(0));
+    muster_reading(&Vec::from_iter(line.split(' ')), b"secret\n").await.exits(0).out
+}
+
+/// Adds root, and the user `ann`, who may read `a/` in both keyspaces and the lock `a`.
+pub(crate) async fn add_reader(cluster: &Cluster) {
+    for command in ["user add root", "user add ann", "role add r", "user grant ann r"] {
+        run_as(cluster, "root", command).await;
+    }
+    for keys in ["a/", "a/ --ring", "_locks/a/"] {
+        run_as(cluster, "root", &format!("role allow r read --prefix {keys}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overviews_respect_permissions() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for (key, bytes) in [("a/x/1", 5), ("a/x/2", 19_995), ("a/y", 7), ("hidden/1", 92)] {
+        client.put(key, vec![0; bytes]).await.unwrap();
+        client.ring().put(key, vec![0; bytes]).await.unwrap();
+    }
+    add_reader(&cluster).await;
+    for du in ["du", "du --ring"] {
+        assert_eq!(run_as(&cluster, "root", du).await, "20020\t3\ta/\n100\t1\thidden/\n");
+        assert_eq!(run_as(&cluster, "ann", &format!("{du} -d 2")).await, "20010\t2\ta/x/\n10\t1\ta/y\n");
+        assert_eq!(run_as(&cluster, "ann", &format!("{du} hidden")).await, "");
+    }
+    for lock in ["/locks/a", "/locks/hidden"] {
+        let url = cluster.nodes[0].url(lock).replace("://", "://root:secret@");
+        cluster.http.post(url, &json!({"ttl": "1h"})).ok().await;
+    }
+    for list in ["locks", "lease list"] {
+        assert_eq!(run_as(&cluster, "root", list).await.lines().count(), 2);
+        let shown = run_as(&cluster, "ann", list).await;
+        assert!(shown.contains("_locks/a/") && !shown.contains("hidden"), "{shown}");
+    }
+    let own = eventually("top has the requests", SOON, async || {
+        run_as(&cluster, "root", "get hidden/1").await;
+        run_as(&cluster, "ann", "get a/y").await;
+        Some(run_as(&cluster, "ann", "top").await).filter(|top| top.contains("kv\ta/\n"))
+    })
+    .await;
+    assert!(own.contains("127.0.0.1\tann") && !own.contains("hidden") && !own.contains("root"), "{own}");
+    assert!(run_as(&cluster, "root", "top").await.contains("kv\thidden/"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_and_locks_come_in_pages() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let mut leases = Vec::new();
+    for name in ["one", "one", "one/nested"] {
+        let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+        client.put(format!("{name}/{:x}", lease.0), "").lease(lease).await.unwrap();
+        leases.push(lease);
+    }
+    let first: LockPage = cluster.http.get(cluster.nodes[0].url("/locks?limit=1")).ok().await.json();
+    assert_eq!((first.locks[0].lease, first.locks[0].waiting), (leases[0], 1));
+    let rest = client.locks(first.next.as_ref()).await.unwrap();
+    assert_eq!((rest.locks[0].name.as_bytes(), rest.next), (&b"one/nested"[..], None));
+
+    let first: LeasePage = cluster.http.get(cluster.nodes[0].url("/leases?limit=2")).ok().await.json();
+    let rest = client.leases(first.next).await.unwrap();
+    leases.sort();
+    assert_eq!(Vec::from_iter(first.leases.iter().chain(&rest.leases).map(|lease| lease.id)), leases);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_number_of_keys_follows_writes_and_a_crash() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for key in ["a/1", "a/2", "b", "b", "c"] {
+        client.put(key, "").await.unwrap();
+    }
+    cluster.nodes[0].stop().await;
+    cluster.nodes[0].start().await;
+    client.delete_prefix("a/").await.unwrap();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start().await;
+    client.put("d", "").await.unwrap();
+    assert_eq!(eventually("the keys are counted", SOON, async || cluster.status(0).await.keys).await, 3);
+    assert_eq!(cluster.nodes[0].metric(&cluster.http, "muster_keys").await, Some(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn top_and_the_slow_log_cover_both_apis_on_all_nodes() {
+    let cluster = Plan::new(2).args(&["--slow-request", "200ms"]).start().await;
+    let other = etcd::connect(&cluster.endpoint(1)).await.unwrap();
+    eventually("top has the requests of the other node", SOON, async || {
+        etcd::put(&other, "/registry/pods/default/web", "", 0).await;
+        run_as(&cluster, "root", "top").await.contains("kv\t/registry/pods/\n").then_some(())
+    })
+    .await;
+
+    let leader = cluster.leader_among(&[0, 1]).await;
+    let node = &cluster.nodes[leader];
+    cluster.nodes[1 - leader].process.pause();
+    let http = cluster.http.get(node.url("/kv/stuck?consistency=linearizable&timeout=1s"));
+    let long_poll = cluster.http.get(node.url("/kv/awaited?wait=1s"));
+    let grpc = etcd::connect(node.endpoint()).await.unwrap();
+    let abandoned = tokio::time::timeout(Duration::from_secs(1), etcd::put(&grpc, "abandoned", "", 0));
+    let _ = tokio::join!(http.expect(503), long_poll.expect(404), abandoned);
+    for start in [r#"GET /kv/{key}, key "stuck""#, r#"Put, key "abandoned""#] {
+        let is_wanted =
+            |line: &str| line.contains(&format!("{start}, client 127.0.0.1:")) && line.contains("ms waiting for a ");
+        eventually(start, SOON, async || node.process.whole_log().lines().any(is_wanted).then_some(())).await;
+    }
+    assert!(!node.process.has_logged("awaited"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secure_servers_log_json_and_have_a_plain_port() {
+    let folder = tempfile::tempdir().unwrap();
+    let secret = folder.path().join("secret").display().to_string();
+    muster(&["secret", "new", &secret]).await.exits(0);
+    for (program, more) in [("muster-node", &["--peer", "127.0.0.1:0"][..]), ("muster-registry", &[])] {
+        let data = folder.path().join(program).display().to_string();
+        let flags = [
+            "--secret",
+            &secret,
+            "--data-dir",
+            &data,
+            "--log-format=json",
+            "--http=127.0.0.1:0",
+            "--metrics-http=127.0.0.1:0",
+        ];
+        let mut server =
+            Process::new(program, binaries::program(program), flags.iter().chain(more).map(|flag| flag.to_string()));
+        server.spawn();
+        let address = eventually("the server names the port", SOON, async || {
+            let log = server.whole_log();
+            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            lines.find_map(|line| Some(line["message"].as_str()?.split_once("also served on ")?.1.to_owned()))
+        })
+        .await;
+        for (path, status) in [("livez", 200), ("metrics", 200), ("kv", 404), ("nodes", 404), ("", 404)] {
+            Http::with(&Default::default()).get(format!("http://{address}/{path}")).expect(status).await;
+        }
+    }
+}
