@@ -134,6 +134,13 @@ impl Cluster {
         Plan::new(nodes).start().await
     }
 
+    /// Starts one node, and deletes the key with which the start was checked.
+    pub async fn start_empty() -> Self {
+        let cluster = Self::start(1).await;
+        cluster.client().delete_prefix("harness/").await.expect("a delete");
+        cluster
+    }
+
     /// Adds a node with an empty data directory, the cluster's arguments and `more`. Does not start it.
     pub fn add(&mut self, more: &[&str]) -> usize {
         let name = format!("n{}", self.nodes.len() + 1);

@@ -148,7 +148,7 @@ async fn only_pages_of_allowed_origins_use_the_api() {
     ));
     browser.until("source.readyState === EventSource.OPEN");
     let put = format!("fetch('{api}/kv/k', {{method: 'PUT', headers: {{'If-None-Match': '*'}}, body: 'secret'}})");
-    assert_eq!(browser.evaluate(&format!("{put}.then(answer => answer.headers.get('ETag'))")), "\"2\"");
+    assert_eq!(browser.evaluate(&format!("{put}.then(answer => answer.headers.get('ETag'))")), "\"3\"");
     browser.until("JSON.parse(seen).key === 'k'");
 
     browser.open(&format!("{}/livez", origin.replace("127.0.0.1", "localhost")));

@@ -23,13 +23,13 @@ async fn run(page: &str, endpoint: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux"]
 async fn undo() {
-    run("undo", &Cluster::start(1).await.endpoint(0)).await;
+    run("undo", &Cluster::start_empty().await.endpoint(0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux"]
 async fn backup() {
-    run("backup", &Cluster::start(1).await.endpoint(0)).await;
+    run("backup", &Cluster::start_empty().await.endpoint(0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

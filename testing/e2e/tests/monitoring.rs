@@ -29,7 +29,7 @@ pub(crate) async fn add_reader(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overviews_respect_permissions() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     for (key, bytes) in [("a/x/1", 5), ("a/x/2", 19_995), ("a/y", 7), ("hidden/1", 92)] {
         client.put(key, vec![0; bytes]).await.unwrap();
@@ -62,7 +62,7 @@ async fn overviews_respect_permissions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_and_locks_come_in_pages() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let mut leases = Vec::new();
     for name in ["one", "one", "one/nested"] {
@@ -83,7 +83,7 @@ async fn leases_and_locks_come_in_pages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_number_of_keys_follows_writes_and_a_crash() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::start_empty().await;
     let client = cluster.client();
     for key in ["a/1", "a/2", "b", "b", "c"] {
         client.put(key, "").await.unwrap();
@@ -145,7 +145,7 @@ async fn secure_servers_log_json_and_have_a_plain_port() {
         server.spawn();
         let address = eventually("the server names the port", SOON, async || {
             let log = server.whole_log();
-            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(&line[line.find('{')?..]).ok());
             lines.find_map(|line| Some(line["message"].as_str()?.split_once("also served on ")?.1.to_owned()))
         })
         .await;

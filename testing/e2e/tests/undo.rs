@@ -23,7 +23,7 @@ async fn next_second(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_time_finds_the_state_before_it() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let before = client.put("a", "old").await.unwrap().revision;
     next_second(&client).await;
@@ -47,6 +47,7 @@ async fn a_time_finds_the_state_before_it() {
 async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
     let cluster = Plan::new(1).args(&["--max-txn-ops", "4"]).start().await;
     let client = cluster.client();
+    client.delete_prefix("harness/").await.unwrap();
     let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
     for key in ["p/changed", "p/deleted", "p/raced", "p/same", "q"] {
         client.put(key, "old").content_type("text/old").await.unwrap();
@@ -79,7 +80,7 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_large_revert_does_not_push_its_source_out() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let url = cluster.endpoint(0);
     // The delete takes about 20 MiB of history, and so does the revert.
@@ -97,7 +98,7 @@ async fn a_large_revert_does_not_push_its_source_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_moves_a_prefix_of_either_keyspace() {
-    let (source, target) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let (source, target) = tokio::join!(Cluster::start_empty(), Cluster::start_empty());
     let client = source.client();
     client.put(b"p/\xff\n", [0, 255]).content_type("image/png").await.unwrap();
     client.put("other", "").await.unwrap();
@@ -126,7 +127,7 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let url = cluster.endpoint(0);
     let etcd = etcd::connect(&url).await.unwrap();
