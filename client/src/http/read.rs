@@ -157,7 +157,7 @@ impl Client {
         answer.into_json().map(|Revision { revision }| revision)
     }
 
-    /// Keeps the whole history for the next hour, as far as the disks have room. The client must be allowed to read and
+    /// Lets the history grow for the next hour, up to four times its size. The client must be allowed to read and
     /// write the keys with this prefix.
     pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
         self.change("/retention/pause".to_owned(), &PauseRetention { prefix: prefix.into() }).await

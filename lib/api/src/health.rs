@@ -97,4 +97,6 @@ pub struct ClusterHealth {
     pub members: Vec<Member>,
     /// The status of each member that has answered.
     pub statuses: Vec<Status>,
+    /// The live members that were not asked, because they run a release before 3.8.
+    pub unasked: Vec<uuid::Uuid>,
 }

@@ -23,6 +23,9 @@ use crate::service::ring::Ring;
 /// values.
 const RESPONSE_BUDGET: usize = 256 << 20;
 
+/// Overviews of a keyspace that run at once. Further ones wait until their turn comes or their clients leave.
+const MAX_OVERVIEWS: usize = 2;
+
 /// The limits of an API for writes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteLimits {
@@ -39,6 +42,7 @@ pub(crate) struct AppState {
     pub(super) ring: Arc<Ring>,
     pub(super) admin: Arc<Admin>,
     pub(super) limits: WriteLimits,
+    /// For etcd's API and `/txn`.
     pub(super) etcd_limits: WriteLimits,
     pub(super) gate: Gate,
     pub(super) etcd: Etcd,
@@ -51,8 +55,9 @@ pub(crate) struct AppState {
     /// A request that takes this long is logged.
     pub(super) slow_request: Duration,
     pub(super) surveys: Surveys,
-    /// The turns of overviews that scan many keys.
-    pub(super) inventories: Semaphore,
+    /// The turns of overviews. Each keyspace has its own, because a scan of the ring takes much longer.
+    pub(super) kv_overviews: Semaphore,
+    pub(super) ring_overviews: Semaphore,
     /// `/readyz` reports that the node is stopping, so that load balancers choose another one.
     pub(super) stopping: AtomicBool,
     /// Tells the server when the last thread has dropped the state. So it must be the last field.
@@ -91,7 +96,8 @@ impl AppState {
             activity: Recorder::default(),
             slow_request: flags.slow_request.0,
             surveys: Surveys::new(flags.cluster.clone()),
-            inventories: Semaphore::new(2),
+            kv_overviews: Semaphore::new(MAX_OVERVIEWS),
+            ring_overviews: Semaphore::new(MAX_OVERVIEWS),
             stopping: AtomicBool::new(false),
             _in_use: None,
         }

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::model::ClusterVersion;
-use crate::peers::PeerStream;
 use crate::peers::rpc::{self, Request, RpcClient, RpcError};
+use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};
 
 /// The kind of the connections.
@@ -69,6 +69,15 @@ impl Inspector {
         serde_json::from_str(&answer.ok_or("it is starting or stopping")?).map_err(|error| error.to_string())
     }
 
+    /// Whether a node is alive, but runs a release that knows no questions.
+    pub(crate) fn is_too_old(&self, id: Uuid) -> bool {
+        self.view
+            .roster()
+            .members
+            .get(&id)
+            .is_some_and(|entry| entry.state.is_live() && entry.card.version < ClusterVersion::V3_8)
+    }
+
     /// Serves a connection of a peer, until it ends.
     pub(crate) async fn serve(&self, stream: PeerStream) -> io::Result<()> {
         rpc::serve(stream.into_split(), |question| self.answer(question)).await
@@ -85,6 +94,7 @@ impl Inspector {
             return Err("it runs a release before 3.8".to_owned());
         }
         self.calls.send(id, question).await.map_err(|error| match error {
+            RpcError::Unsent(ConnectError::Refused(_)) => "connection refused".to_owned(),
             RpcError::Unsent(why) => why.to_string(),
             error => error.to_string(),
         })

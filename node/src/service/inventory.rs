@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_api::Key;
+use muster_api::kv::MAX_PAGE;
 use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
 use muster_api::quantity::Span;
 use muster_api::usage::{KeyGroup, MAX_ROWS, Stored, Usage};
@@ -20,7 +21,7 @@ use crate::storage::state::{KeyRow, Reader};
 /// A list of leases names this many keys of each.
 const SHOWN_KEYS: usize = 3;
 
-/// The questions to the leader about leases that are in flight.
+/// At most this many questions about leases go to the leader at once.
 const LEASES_AT_ONCE: usize = 64;
 
 /// The name of a group is cut after this many bytes below the prefix.
@@ -63,10 +64,8 @@ impl UsageCounter {
             for (key, mut record) in page {
                 record.expire(clock());
                 if record.is_present() && keys.contains(&key) {
-                    self.add(
-                        &key,
-                        record.versions().iter().flat_map(|version| &version.value).map(|value| value.len()).sum(),
-                    );
+                    let values = record.versions().iter().flat_map(|version| &version.value);
+                    self.add(&key, values.map(|value| value.len()).sum());
                 }
             }
         }
@@ -132,7 +131,7 @@ fn contender(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
     ))
 }
 
-/// Lists leases. The read is linearizable.
+/// Lists the leases in this node's copy, and asks the leader for their times.
 pub(crate) async fn leases(
     keyspace: &Keyspace,
     readable: KeySet,
@@ -140,7 +139,7 @@ pub(crate) async fn leases(
     limit: usize,
     timeout: Duration,
 ) -> Result<LeasePage, ReadError> {
-    let mut ids = keyspace.leases(timeout).await?;
+    let mut ids = keyspace.local_leases();
     ids.retain(|id| Some(*id) > after);
     ids.sort_unstable();
     let select = move |reader: &Reader| {
@@ -156,12 +155,23 @@ pub(crate) async fn leases(
     Ok(LeasePage { leases: leases.into_iter().flatten().collect(), next })
 }
 
-/// A lease with its first keys, if the caller may know of it. Any user can revoke a lease without keys, given its id.
+/// A lease with its first keys, if the caller may know of it.
 fn visible_lease(reader: &Reader, id: LeaseId, readable: &KeySet) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
-    let reads_all = *readable == KeySet::of([&Keys::ALL]);
-    let keys = reader.leased(id, None, if reads_all { SHOWN_KEYS + 1 } else { usize::MAX })?.unwrap_or_default();
-    let is_visible = reads_all || (!keys.is_empty() && keys.iter().all(|key| readable.contains(key)));
-    Ok(is_visible.then(|| (id, keys.into_iter().take(SHOWN_KEYS + 1).map(Key::from).collect())))
+    let first = reader.leased(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
+    if *readable != KeySet::of([&Keys::ALL]) {
+        // The id of an empty lease would let a limited user revoke it.
+        if first.is_empty() {
+            return Ok(None);
+        }
+        let mut page = first.clone();
+        while let Some(last) = page.last() {
+            if !page.iter().all(|key| readable.contains(key)) {
+                return Ok(None);
+            }
+            page = reader.leased(id, Some(last), MAX_PAGE)?.unwrap_or_default();
+        }
+    }
+    Ok(Some((id, first.into_iter().map(Key::from).collect())))
 }
 
 /// Adds the time that a lease has left. `None`: it has ended meanwhile.

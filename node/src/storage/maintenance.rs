@@ -1,4 +1,4 @@
-//! Two threads that look after both keyspaces: one measures them, and one frees their memory and disk space.
+//! Threads that look after the keyspaces: one measures them, one counts keys, and one frees their memory and disk space.
 
 use std::io;
 use std::sync::Arc;
@@ -36,6 +36,7 @@ impl Maintenance {
         if cfg!(not(simulated)) {
             this.repeat("state-measure", MEASURE_INTERVAL, Keyspaces::measure)?;
             this.repeat("state-tidy", TIDY_INTERVAL, Keyspaces::tidy)?;
+            this.repeat("state-count", TIDY_INTERVAL, Keyspaces::count)?;
         }
         Ok(this)
     }
@@ -64,6 +65,12 @@ impl Keyspaces {
         self.disk.update(|measured| measured.needs(DiskUser::Kv).merge = merge);
     }
 
+    fn count(&self) {
+        if let Err(error) = self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)) {
+            log::warn!("the number of keys is unknown until this node restarts: {error}");
+        }
+    }
+
     fn tidy(&self) {
         // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
@@ -73,7 +80,6 @@ impl Keyspaces {
         }
         self.ring.allow_formats_of(self.state.version());
         let results = [
-            self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)),
             self.state.rest(self.disk.state()),
             self.state.maintain_values(self.disk.state()),
             self.ring.rest(self.disk.state()),

@@ -1,4 +1,4 @@
-//! A page in Chromium, driven over its DevTools protocol. For this browser, `evil.example` is this machine.
+//! A page in Chromium, driven over its DevTools protocol.
 //!
 //! It needs `chromium` on `PATH`, or `MUSTER_CHROMIUM`. With `MUSTER_SCREENSHOTS=DIR`, tests save their pages there.
 
@@ -32,13 +32,19 @@ pub struct Browser {
 impl Browser {
     /// Starts Chromium with an empty page.
     pub fn start() -> Self {
+        Self::with_flags(&[])
+    }
+
+    /// Like [`Self::start`], with further flags of Chromium.
+    pub fn with_flags(flags: &[&str]) -> Self {
         let profile = TempDir::new().expect("a temporary folder");
         // The protocol uses the files 3 and 4. The sandbox does not work for root.
         let mut process = Command::new("sh")
             .args(["-c", r#"exec "${MUSTER_CHROMIUM:-chromium}" "$@" 3<&0 4>&1 >/dev/null"#, "sh"])
             .args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars"])
             .args(["--no-first-run", "--disable-background-networking", "--disable-component-update"])
-            .args(["--remote-debugging-pipe", "--host-resolver-rules=MAP evil.example 127.0.0.1"])
+            .arg("--remote-debugging-pipe")
+            .args(flags)
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

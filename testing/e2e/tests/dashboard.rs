@@ -151,7 +151,7 @@ async fn only_pages_of_allowed_origins_use_the_api() {
     assert_eq!(browser.evaluate(&format!("{put}.then(answer => answer.headers.get('ETag'))")), "\"3\"");
     browser.until("JSON.parse(seen).key === 'k'");
 
-    browser.open(&format!("{}/livez", origin.replace("127.0.0.1", "localhost")));
+    browser.open(&format!("{}/livez", site.registry.url()));
     browser.shows("body", "checks");
     assert_eq!(browser.evaluate(&format!("fetch('{api}/kv/k').catch(() => 'refused')")), "refused");
     let post = format!("fetch('{api}/kv/k', {{method: 'POST', mode: 'no-cors', body: 'x'}}).then(() => 'sent')");
@@ -159,6 +159,10 @@ async fn only_pages_of_allowed_origins_use_the_api() {
     assert_eq!(cluster.client().get("k").await.unwrap().unwrap().value, "secret");
 
     // A name that resolves to this machine makes both one site (DNS rebinding).
-    browser.open(&format!("{}/kv/k", api.replace("127.0.0.1", "evil.example")));
+    let mut browser = Browser::with_flags(&[&format!(
+        "--host-resolver-rules=MAP evil.example {}",
+        api.trim_start_matches("http://")
+    )]);
+    browser.open("http://evil.example:8050/kv/k");
     browser.shows("body", "does not know the host name");
 }

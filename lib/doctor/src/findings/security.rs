@@ -15,7 +15,10 @@ impl Report {
     pub(super) fn security(&mut self, evidence: &Evidence) {
         let nodes: Vec<(&str, &Security)> =
             statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();
-        if nodes.iter().any(|(_, node)| node.authenticates || node.encrypts_clients || node.encrypts_peers) {
+        let has_begun = |node: &Security| {
+            node.authenticates || node.encrypts_clients || node.encrypts_peers || !node.secrets.is_empty()
+        };
+        if nodes.iter().any(|(_, node)| has_begun(node)) {
             self.gaps(&nodes, evidence);
         } else if !nodes.is_empty() {
             self.add(Level::Note, "the cluster is open: every host that reaches it can read and write", ADVICE);

@@ -97,7 +97,7 @@ pub(super) async fn revision(app: &AppState, request: &HttpRequest) -> Result<Ht
     Ok(answer::ok(&Revision { revision }))
 }
 
-/// Keep the whole history for the next hour.
+/// Let the history grow for the next hour.
 ///
 /// Meanwhile, the history may grow to four times its size, and explicit compactions still apply.
 /// `muster revert` uses this call.

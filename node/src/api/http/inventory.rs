@@ -62,7 +62,7 @@ pub(super) async fn leases(app: &AppState, request: &HttpRequest) -> Result<Http
     let limit = query.page()?;
     let timeout = query.timeout()?;
     query.finish()?;
-    // A wait for a leader must not take the turn of an overview that needs none.
+    // This wait for a leader comes before the turn, which overviews without a leader need too.
     app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
     overview(app, request, Space::Kv, |keys| inventory::leases(&app.keyspace, keys, after, limit, timeout)).await
 }
@@ -101,7 +101,8 @@ async fn overview<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, 
     let _permit = app.admission.await_others(request.peer_addr())?;
     muster_listener::lift_answer_limit(request);
     let made = async {
-        let _turn = app.inventories.acquire().await;
+        let turns = if space == Space::Ring { &app.ring_overviews } else { &app.kv_overviews };
+        let _turn = turns.acquire().await;
         make(readable.clone()).await.map_err(Into::into)
     };
     let overview = unless_left(request, made).await??;

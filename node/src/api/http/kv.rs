@@ -24,6 +24,7 @@ use crate::api::gate::Level;
 use crate::model::{
     Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, RetryMark, Versioned, WriteError, Written,
 };
+use crate::trace;
 
 /// 256: longer than any registered media type with its parameters. It is stored with every value.
 const MAX_CONTENT_TYPE: usize = 256;
@@ -171,6 +172,8 @@ pub(super) async fn put(
     query.finish()?;
     let condition = condition::of_write(request.headers())?;
     let content_type = content_type(request)?.map(Into::into);
+    // The log of slow requests needs the key, even if the body never arrives.
+    trace::note_target(|| Some((Access::Write, Space::Kv, Keys::One(key.clone().into()))));
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     let operation = Operation::Put(Put { content_type, lifetime, ..Put::new(key.clone(), value) }, condition);

@@ -117,7 +117,9 @@ routes! {
         GET | HEAD by User => inventory::locks(app, request),
     }
     Leases "/leases" {
-        GET | HEAD by User => inventory::leases(app, request), POST by User => lease::grant(app, request, payload), }
+        GET | HEAD by User => inventory::leases(app, request),
+        POST by User => lease::grant(app, request, payload),
+    }
     Renew "/leases/{id}/renew" with slashes { POST by User => lease::renew(app, request, part), }
     Lease "/leases/{id}" with slashes {
         GET | HEAD by User => lease::get(app, request, part),

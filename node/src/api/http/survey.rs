@@ -96,9 +96,12 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
     let mut evidence =
         Evidence { cluster: app.surveys.cluster_name.clone(), nodes: Vec::new(), registries: Vec::new() };
     let mut members = Vec::new();
+    let mut unasked = Vec::new();
     for (member, answer) in ask_all(app, Question::View).await {
-        // `muster doctor` does not ask a voter either whose address gossip has forgotten.
-        if !member.http.is_empty() {
+        // As in `muster doctor`, a voter without a known address has no view.
+        if app.admin.inspector.is_too_old(member.id) {
+            unasked.push(member.id);
+        } else if !member.http.is_empty() {
             let view = answer.unwrap_or_else(|why| NodeView::silent(String::new(), why));
             evidence.nodes.push(NodeView { address: member.http.clone(), ..view });
         }
@@ -106,7 +109,7 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
     }
     let findings = diagnose(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth { local: app.admin.view.me(), findings, members, statuses }
+    ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked }
 }
 
 async fn survey_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {

@@ -54,7 +54,12 @@ impl Keyspace {
     /// All leases. The read is linearizable.
     pub async fn leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
         self.linearize(Instant::now() + timeout).await?;
-        Ok(self.state.lessor().ids())
+        Ok(self.local_leases())
+    }
+
+    /// The leases in this node's copy.
+    pub(crate) fn local_leases(&self) -> Vec<LeaseId> {
+        self.state.lessor().ids()
     }
 
     async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {

@@ -177,7 +177,7 @@ impl Keyspace {
         }
     }
 
-    /// Has the bound on the staleness renewed, as a read would.
+    /// Requests a new bound on the staleness, as a read does.
     pub(crate) fn renew_staleness(&self) {
         self.reads.fresh_at();
     }

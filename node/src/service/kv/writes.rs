@@ -77,7 +77,7 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Keeps the whole history for this long, as far as the disks have room. Waits like [`Self::write`].
+    /// Lets the history grow for this long, up to four times its size. Waits like [`Self::write`].
     pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
         self.require_3_8()?;
         let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);

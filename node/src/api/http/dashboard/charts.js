@@ -45,10 +45,9 @@ function chart(title, unit, series, signal) {
       colors: SERIES_TONES.map(color),
       gridLineColor: color("line"),
       axisLineColor: color("line"),
-      axes: { x: { pixelsPerLabel: 80 }, y: { axisLabelWidth: 36 } },
+      axes: { x: { pixelsPerLabel: 80 }, y: { axisLabelWidth: 36, axisLabelFormatter: value => value.toLocaleString("en", { notation: "compact" }) } },
       strokeWidth: 1.5,
       includeZero: true,
-      labelsKMB: unit === count,
       // The library's legend needs inline styles, and its gestures would stop a phone from scrolling.
       legend: "never",
       showLabelsOnHighlight: false,

@@ -24,15 +24,17 @@ async function followHealth() {
 }
 
 const statusOf = (health, id) => health.statuses.find(status => status.id === id);
+const upCount = health => health.statuses.length + health.unasked.length;
 const nameOf = (health, id) => health.members.find(member => member.id === id)?.name || id.slice(0, 8);
 
 // The tone and the text.
 function verdictOf(health) {
   const problems = health.findings.filter(finding => finding.level !== "note");
-  const silent = health.members.length - health.statuses.length;
+  const silent = health.members.length - upCount(health);
   if (problems[0]?.level === "critical") return ["critical", "Requests fail"];
   if (silent) return ["warning", `No answer from ${some(silent, "node")}`];
-  return problems.length ? ["warning", some(problems.length, "warning")] : ["good", "All is well"];
+  if (problems.length) return ["warning", some(problems.length, "warning")];
+  return health.unasked.length ? ["note", "Upgrade not finished"] : ["good", "All is well"];
 }
 
 // An element that is drawn again for each new answer.
@@ -60,7 +62,7 @@ function summary(health) {
   if (!best) return null;
   const tolerated = best.failures_tolerated;
   return box("facts",
-    fact(`${health.statuses.length} of ${health.members.length}`, "nodes answer", health.statuses.length < health.members.length ? "critical" : ""),
+    fact(`${upCount(health)} of ${health.members.length}`, "nodes are up", upCount(health) < health.members.length ? "critical" : ""),
     best.leader ? fact(nameOf(health, best.leader), `leads, for ${duration(best.leader_since_ms)}`) : fact("No leader", "writes to /kv fail", "critical"),
     fact(count(tolerated), `more ${tolerated === 1 ? "failure" : "failures"} tolerated`, tolerated ? "" : "warning"),
     fact(best.keys === null ? "counting" : count(best.keys), "keys in /kv"),
@@ -77,7 +79,7 @@ function zones(health) {
 
 function nodeCard(health, member) {
   const status = statusOf(health, member.id);
-  const [tone, state] = stateOf(member, status);
+  const [tone, state] = health.unasked.includes(member.id) ? ["note", "older release"] : stateOf(member, status);
   const facts = status
     ? `${size(status.disk.free_bytes)} free, sync p99 ${millis(status.disk.sync_ms_p99)}`
     : member.last_seen_ms !== null && `last seen ${duration(member.last_seen_ms)} ago`;
