@@ -47,7 +47,9 @@ impl Lock {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
         let mut signals = Signals::catch()?;
-        let locked = client.lock(&self.name).ttl(self.ttl.0).wait(wait).unless(signals.next()).await;
+        let holder =
+            format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
+        let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.next()).await;
         let locked = locked.map_err(|error| match error.code() {
             Some(ErrorCode::Conflict) => {
                 Failure::new(Status::ConditionNotMet, format!("another client holds the lock {}", self.name))

@@ -26,6 +26,9 @@ impl Locks {
                 output::escaped(key.as_bytes()),
             ]
         };
+        if client.members().await?.leader.is_none() {
+            output::remark("The node knows no leader, so this list may be outdated.");
+        }
         let mut after = None;
         loop {
             let page = client.locks(after.as_ref()).await?;

@@ -44,13 +44,19 @@ impl Top {
         let refreshes = !self.once && format == Format::Table && io::stdout().is_terminal();
         loop {
             let mut traffic = client.traffic(self.depth.into()).await?;
+            let is_cut = traffic.prefixes.len().max(traffic.clients.len()) > self.limit.into();
             traffic.prefixes.truncate(self.limit.into());
             traffic.clients.truncate(self.limit.into());
-            if !refreshes {
-                return Ok(show(&traffic, format)?);
+            if refreshes {
+                output::line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
             }
-            output::line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
             show(&traffic, format)?;
+            if is_cut {
+                output::remark("--limit shows more rows.");
+            }
+            if !refreshes {
+                return Ok(());
+            }
             tokio::time::sleep(REFRESH).await;
         }
     }

@@ -239,7 +239,7 @@ impl Client {
     ) -> Option<Duration> {
         let now = Instant::now();
         let mut routes = self.routes();
-        if failed.error.code() == Some(ErrorCode::NoLeader) && !request.patient {
+        if matches!(failed.error.code(), Some(ErrorCode::NoLeader | ErrorCode::TooFewCopies)) && !request.patient {
             return None;
         }
         let asked = match &failed.error {

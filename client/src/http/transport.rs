@@ -56,7 +56,7 @@ pub(super) struct Request {
     pub(super) says_age: bool,
     /// Whether one attempt may use all the time until the deadline.
     pub(super) slow: bool,
-    /// Whether to wait for a leader. Otherwise "no leader" is the answer.
+    /// Whether to wait for a leader, or for owners in the ring. Otherwise their absence is the answer.
     pub(super) patient: bool,
     /// Whether the body of a successful answer has no end. The caller reads it from [`Answer::rest`].
     pub(super) streams: bool,

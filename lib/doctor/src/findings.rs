@@ -119,6 +119,9 @@ impl Report {
                 continue;
             }
             let advice = match why {
+                why if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) => {
+                    "Check your --secret, --profile or --user."
+                }
                 why if why.contains("refused") => "Nothing listens there. Start the node, or look into its log.",
                 why if why.contains("no answer") => {
                     "The process hangs, or the network is cut. Check that it runs, and look into its log."

@@ -154,3 +154,15 @@ async fn secure_servers_log_json_and_have_a_plain_port() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn overviews_say_when_the_majority_is_gone() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.client().ring().put("k", "").await.unwrap();
+    cluster.nodes[1].kill();
+    let url = cluster.endpoint(0);
+    muster(&["-e", &url, "wait", "down=n2"]).await.exits(0);
+    assert!(muster(&["-e", &url, "du", "--ring"]).await.exits(5).err.contains("too few live owners"));
+    assert!(muster(&["-e", &url, "locks"]).await.exits(0).err.contains("may be outdated"));
+}

@@ -139,7 +139,7 @@ impl Ring {
         }
         match spares.iter().filter(|spare| spare.is_none()).count() {
             0 => Ok(RingScan::new(self.shared.clone())),
-            lost => Err(RingError::TooFew(format!("{lost} of its {} slots have too few live owners", spares.len()))),
+            lost => Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", spares.len()))),
         }
     }
 
