@@ -11,6 +11,9 @@ const CHARTS = [
 ];
 const SERIES_TONES = ["good", "second"];
 
+// The library's legend needs inline styles, which the page's policy forbids.
+Dygraph.PLUGINS = Dygraph.PLUGINS.filter(plugin => plugin !== Dygraph.Plugins.Legend);
+
 function charts(signal) {
   const all = CHARTS.map(definition => chart(...definition, signal));
   const draw = async () => {
@@ -48,9 +51,7 @@ function chart(title, unit, series, signal) {
       axes: { x: { pixelsPerLabel: 80 }, y: { axisLabelWidth: 36, axisLabelFormatter: value => value.toLocaleString("en", { notation: "compact" }) } },
       strokeWidth: 1.5,
       includeZero: true,
-      // The library's legend needs inline styles, and its gestures would stop a phone from scrolling.
-      legend: "never",
-      showLabelsOnHighlight: false,
+      // The library's gestures would stop a phone from scrolling.
       interactionModel: {},
       highlightCallback: (event, time, points, row) => describe(rows[row]),
     };
