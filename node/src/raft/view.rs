@@ -21,7 +21,7 @@ use super::membership::{Configuration, rules};
 use super::rollback::Eligibility;
 use super::round_trips::RoundTrips;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
-use crate::members::roster::{Phase, Roster, RosterEntry};
+use crate::members::roster::{Card, Phase, Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
 
@@ -272,6 +272,15 @@ impl ClusterView {
         let metrics = metrics.borrow_watched();
         let effective = &metrics.membership_config;
         electorates(effective.membership()).len() > 1 || *effective != metrics.committed_membership_config
+    }
+
+    /// Why a node is too old for this cluster, for people. It may be unable to read the log, so it has to be told.
+    pub(crate) fn why_too_old(&self, id: Uuid, card: &Card) -> Option<String> {
+        // All voters know the cluster version, even if gossip has yet to bring their new cards.
+        let is_behind = card.version < self.version() && !self.voters().contains(&id);
+        let advice =
+            || format!("the cluster version {} needs a newer release; upgrade {}", self.version().0, card.name);
+        card.outdated_warning().or_else(|| is_behind.then(advice))
     }
 
     /// The index of the entry that contains the present membership.

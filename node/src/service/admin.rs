@@ -267,7 +267,7 @@ impl Admin {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
             let other_cluster = alive.then(|| entry.card.told_of_another(own, &replaced)).flatten();
-            let outdated = entry.card.outdated_warning().filter(|_| alive);
+            let outdated = self.view.why_too_old(*id, &entry.card).filter(|_| alive);
             Link {
                 id: *id,
                 connected: reached.is_some_and(|reach| reach.connected),

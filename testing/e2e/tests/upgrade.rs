@@ -261,8 +261,8 @@ async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
     let late = cluster.add(&[]);
     cluster.nodes[late].process.run_as(old("muster-node"));
     cluster.nodes[late].spawn();
-    assert!(!cluster.nodes[late].process.wait(SOON).await.success());
-    assert!(cluster.nodes[late].process.has_logged("needs a newer release"));
+    let is_told = async || cluster.nodes[late].process.has_logged("needs a newer release").then_some(());
+    eventually("the old node learns why it cannot join", SOON, is_told).await;
     assert_eq!(cluster.status(0).await.voters.len(), 2);
 }
 

@@ -45,7 +45,7 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
 async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
     let PeerServices { storage, replication, ring, inspector, mut members } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
-    let why_refused = |roster: &Roster| roster.members.get(&from)?.card.outdated_warning();
+    let why_refused = |roster: &Roster| replication.view.why_too_old(from, &roster.members.get(&from)?.card);
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
         return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
