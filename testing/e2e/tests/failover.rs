@@ -312,7 +312,8 @@ async fn an_isolated_follower_names_no_leader() {
     cluster.nodes[leader].kill();
     eventually("the node reports that it is not ready", SOON, async || {
         let answer = cluster.http.get(cluster.nodes[left].url("/readyz")).send().await.unwrap();
-        (answer.status == 503).then_some(())
+        // A new node may also be unready for other reasons.
+        (answer.json::<serde_json::Value>()["checks"]["leader"]["ok"] == false).then_some(())
     })
     .await;
     cluster.http.get(cluster.nodes[left].url("/cluster/leader")).expect(503).await;
