@@ -33,7 +33,7 @@ pub(crate) enum Phase {
     Owners,
 }
 
-/// What a request does in each phase, for the log. Every phase needs a row.
+/// The description of each phase in the log. Every phase needs a row.
 const PHASES: [(Phase, &str); 9] = [
     (Phase::Processing, "using the processor, or waiting for it"),
     (Phase::Receiving, "receiving the request from the client"),

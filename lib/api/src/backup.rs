@@ -26,7 +26,7 @@ pub const END: &[u8] = &[0];
 /// 64 MiB: more than a key of the ring with all its siblings.
 pub const MAX_FRAME: usize = 64 << 20;
 
-/// What a backup holds.
+/// The summary of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The cluster that made it.

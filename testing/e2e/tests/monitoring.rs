@@ -1,4 +1,4 @@
-//! What is big, busy or slow: `du`, `top`, the lists of leases and locks, the log, and the port for metrics.
+//! Tests of `du`, `top`, the lists of leases and locks, the log, and the port for metrics.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::time::Duration;
