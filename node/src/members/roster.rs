@@ -186,6 +186,11 @@ impl Roster {
             && self.members.iter().zip(&other.members).all(|((a, x), (b, y))| a == b && still(x) == still(y))
     }
 
+    /// Whether any member is in a cluster.
+    pub fn has_cluster(&self) -> bool {
+        self.members.values().any(|entry| entry.card.cluster_id.is_some())
+    }
+
     /// A member's name, or its id if it has none.
     pub fn name(&self, id: Uuid) -> String {
         match self.members.get(&id) {

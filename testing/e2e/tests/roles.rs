@@ -315,3 +315,21 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
     );
     assert_eq!((read.unwrap_err(), write.unwrap_err()), (Status::EMPTY_USER, Status::EMPTY_USER));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_lacks_the_users_shows_no_members() {
+    let mut cluster = Cluster::start(2).await;
+    as_root(&cluster.endpoint(0), "user add root").await;
+    // The cluster has no majority now, so it cannot admit the new node.
+    cluster.nodes[0].kill();
+    let new = cluster.add(&[]);
+    cluster.nodes[new].start().await;
+    for path in ["/cluster/members", "/cluster/state", "/cluster/health"] {
+        eventually("the new node learns of the cluster", SOON, async || {
+            let answer = cluster.http.get(cluster.nodes[new].url(path)).send().await.unwrap();
+            assert!(!answer.text().contains(&cluster.nodes[1].http().to_string()), "{}", answer.text());
+            (!answer.is_ok()).then_some(())
+        })
+        .await;
+    }
+}

@@ -101,14 +101,6 @@ async fn guarded(
         app.gate.recognize(request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes), &peer);
     }
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
-    // A cluster with keys probably has users too. With a secret, only root has come this far.
-    if is_uninformed
-        && matches!(at.route, Route::Members | Route::State | Route::ClusterHealth)
-        && !app.gate.has_secret()
-        && !app.admin.gossip.keys().takes_plain()
-    {
-        app.keyspace.has_data()?;
-    }
     // A put catches up later, in `kv::write`, so that its body counts against the budget while it waits.
     let needs_leader = level != Level::Anyone && !only_reads(request) && !matches!(at.route, Route::Login | Route::Key);
     if matches!(at.route, Route::RingKey | Route::RingKeys) {
@@ -133,6 +125,11 @@ async fn guarded(
     // A node without data answers questions about itself. Reads of keys fail, unless they wait for the data.
     if is_uninformed && only_reads(request) && app.gate.is_enabled() {
         return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
+    }
+    // It does not show the members of a cluster that may have users. With a secret, only root has come this far.
+    let shows_members = matches!(at.route, Route::Members | Route::State | Route::ClusterHealth);
+    if shows_members && !app.gate.awaits_users() && app.admin.view.roster().has_cluster() {
+        app.keyspace.has_data()?;
     }
     response
 }
