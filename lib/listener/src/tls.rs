@@ -272,3 +272,23 @@ pub(crate) fn tcp(socket: &Socket) -> &TcpStream {
         Either::Right(stream) => stream.get_ref().0,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_daily_and_after_a_clock_reset() {
+        let identity = ServerIdentity::Signed(Arc::new(Secrets::generate(false).unwrap()), Vec::new());
+        let setup = Setup { identity, client_authorities: RootCertStore::empty(), configs: Mutex::default() };
+        let address = IpAddr::from([127, 0, 0, 1]);
+        let is_renewed = |made: SystemTime| {
+            let old = setup.config(address).unwrap();
+            setup.configs.lock().insert(address, (made, old.clone()));
+            !Arc::ptr_eq(&old, &setup.config(address).unwrap())
+        };
+        assert!(!is_renewed(SystemTime::now() - RENEWAL / 2));
+        assert!(is_renewed(SystemTime::now() - RENEWAL));
+        assert!(is_renewed(SystemTime::now() + RENEWAL));
+    }
+}
