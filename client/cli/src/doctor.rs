@@ -44,7 +44,9 @@ impl Doctor {
             // This call makes the client look for a published port.
             let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
         }
-        let evidence = Evidence { cluster: cluster.to_owned(), nodes: survey(client, registered).await, registries };
+        let nodes = survey(client, registered).await;
+        let silent_peers = survey::silent_peers(client, &nodes).await.unwrap_or_default();
+        let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, silent_peers };
         let findings = diagnose(&evidence);
         show(&evidence, &findings, format)?;
         // The findings are on standard output already, so the failure has no message.

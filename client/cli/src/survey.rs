@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_client::{Client, Error};
-use muster_doctor::views::{NodeView, current};
+use muster_doctor::views::{NodeView, current, up_elsewhere};
 use uuid::Uuid;
 
 /// 2 s for each node. It answers from memory, so a node that takes longer is in trouble.
@@ -41,6 +41,19 @@ pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = Strin
         }
     }
     one_view_each(asked.into_values())
+}
+
+/// Lets a node ask the members that this command cannot reach, and returns those that do not answer that node either.
+/// `None`: no member is in doubt, or the node cannot tell.
+pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
+    let mut silent = up_elsewhere(views);
+    if silent.is_empty() {
+        return None;
+    }
+    let reached = views.iter().find(|view| view.members.is_ok())?;
+    let health = client.at(&reached.address).ok()?.cluster_health().await.ok()?;
+    silent.retain(|id| !health.unasked.contains(id) && health.statuses.iter().all(|status| status.id != *id));
+    Some(silent)
 }
 
 /// `http://host:port` without the scheme.

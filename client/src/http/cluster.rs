@@ -10,7 +10,7 @@ use super::routes::Aim;
 use super::target::Target;
 use super::transport::Request;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, Transfer};
-use crate::api::health::{Check, Health};
+use crate::api::health::{Check, ClusterHealth, Health};
 
 impl Client {
     /// Lists the members as the answering node sees them.
@@ -47,6 +47,12 @@ impl Client {
     /// asks all others, which takes a second if one is silent.
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
         let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
+        self.call(&request, Aim::Any, None).await?.into_json()
+    }
+
+    /// Says what is wrong with the cluster. The answering node asks all others, which takes two seconds if one is silent.
+    pub async fn cluster_health(&self) -> Result<ClusterHealth, Error> {
+        let request = Request { slow: true, ..Request::get("/cluster/health".to_owned()) };
         self.call(&request, Aim::Any, None).await?.into_json()
     }
 

@@ -76,7 +76,7 @@ impl Report {
             findings: Vec::new(),
             members: members.into_values().collect(),
             reached: statuses(evidence).map(|status| status.id).collect(),
-            up_elsewhere: up_elsewhere(&evidence.nodes),
+            up_elsewhere: &up_elsewhere(&evidence.nodes) - &evidence.silent_peers,
             old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
         }
     }

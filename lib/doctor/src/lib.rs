@@ -9,11 +9,14 @@ mod findings;
 pub mod views;
 pub mod words;
 
+use std::collections::BTreeSet;
+
 pub use findings::diagnose;
+use uuid::Uuid;
 use views::{NodeView, RegistryView};
 
 /// The answers of all nodes and registries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Evidence {
     /// The name of the cluster.
     pub cluster: String,
@@ -21,4 +24,6 @@ pub struct Evidence {
     pub nodes: Vec<NodeView>,
     /// One view for each registry that was asked.
     pub registries: Vec<RegistryView>,
+    /// The members that have not answered another node. Gossip needs seconds to notice that they hang.
+    pub silent_peers: BTreeSet<Uuid>,
 }

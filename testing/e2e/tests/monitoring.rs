@@ -166,3 +166,28 @@ async fn overviews_say_when_the_majority_is_gone() {
     assert!(muster(&["-e", &url, "du", "--ring"]).await.exits(5).err.contains("too few live owners"));
     assert!(muster(&["-e", &url, "locks"]).await.exits(0).err.contains("may be outdated"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hanging_node_is_reported_before_gossip_notices() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let hanging = &cluster.nodes[(leader + 1) % 3];
+    hanging.process.pause();
+    let command = ["-e", &cluster.endpoint(leader), "doctor"];
+    let health = cluster.http.get(cluster.nodes[leader].url("/cluster/health"));
+    let (doctor, health) = tokio::join!(muster(&command), health.ok());
+    for report in [doctor.exits(1).out, health.text()] {
+        assert!(report.contains(&format!("({}) does not answer", hanging.http())), "{report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "asserts a duration"]
+async fn an_idle_time_does_not_look_like_an_outage() {
+    let cluster = Cluster::start(3).await;
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    for node in &cluster.nodes {
+        let answer = cluster.http.get(node.url("/kv")).ok().await;
+        assert!(answer.needs("Muster-Staleness-Ms").parse::<u64>().unwrap() < 2_000, "{answer:?}");
+    }
+}

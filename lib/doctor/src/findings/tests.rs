@@ -76,7 +76,7 @@ fn well() -> Evidence {
         health: None,
         ring: None,
     };
-    Evidence { cluster: "muster".to_owned(), nodes: (1..=3).map(node).collect(), registries: Vec::new() }
+    Evidence { cluster: "muster".to_owned(), nodes: (1..=3).map(node).collect(), ..Evidence::default() }
 }
 
 fn change(evidence: &mut Evidence, n: usize, change: impl FnOnce(&mut Status)) {
@@ -393,7 +393,7 @@ fn a_registry_may_be_down_or_know_another_cluster() {
 
 #[test]
 fn a_cluster_without_nodes_is_critical() {
-    let nothing = Evidence { cluster: "muster".to_owned(), nodes: Vec::new(), registries: Vec::new() };
+    let nothing = Evidence { cluster: "muster".to_owned(), ..Evidence::default() };
     assert_eq!(found(&nothing)[0].0, Level::Critical);
     let silent =
         RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };

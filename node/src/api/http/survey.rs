@@ -93,8 +93,7 @@ async fn shared<T>(latest: &Latest<T>, survey: impl Future<Output = T>) -> Arc<T
 }
 
 async fn survey_health(app: &AppState) -> ClusterHealth {
-    let mut evidence =
-        Evidence { cluster: app.surveys.cluster_name.clone(), nodes: Vec::new(), registries: Vec::new() };
+    let mut evidence = Evidence { cluster: app.surveys.cluster_name.clone(), ..Evidence::default() };
     let mut members = Vec::new();
     let mut unasked = Vec::new();
     for (member, answer) in ask_all(app, Question::View).await {
@@ -102,6 +101,9 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
         if app.admin.inspector.is_too_old(member.id) {
             unasked.push(member.id);
         } else if !member.http.is_empty() {
+            if answer.is_err() {
+                evidence.silent_peers.insert(member.id);
+            }
             let view = answer.unwrap_or_else(|why| NodeView::silent(String::new(), why));
             evidence.nodes.push(NodeView { address: member.http.clone(), ..view });
         }
