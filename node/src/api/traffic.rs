@@ -26,14 +26,14 @@ pub(super) struct TrafficRows {
     sources: Vec<(Source, Requests)>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct Folder {
     prefix: Vec<u8>,
     keyspace: Space,
     user: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct Source {
     address: Option<IpAddr>,
     user: Option<String>,

@@ -7,14 +7,16 @@
 //! - The sum over all groups is exact.
 //! - If the groups arrive one after the other, the [`MAX_ROWS`] heaviest ones are exact too.
 
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
+use std::hash::Hash;
 
+use foldhash::HashMap;
 use muster_api::usage::{MAX_ROWS, Requests, Stored};
 
 const CAPACITY: usize = 4 * MAX_ROWS;
 
 /// The name of a row.
-pub(crate) trait Group: Ord {
+pub(crate) trait Group: Ord + Hash {
     /// A group that includes this one. Repeated calls must lead to one of a few widest groups.
     fn wider(self) -> Self;
 }
@@ -27,7 +29,7 @@ pub(crate) trait Amount: Default + Copy {
 
 /// The table.
 #[derive(Debug, Clone)]
-pub(crate) struct Tally<G, A>(BTreeMap<G, A>);
+pub(crate) struct Tally<G, A>(HashMap<G, A>);
 
 impl<G: Group, A: Amount> Tally<G, A> {
     pub(crate) fn add(&mut self, group: G, amount: A) {
@@ -40,29 +42,36 @@ impl<G: Group, A: Amount> Tally<G, A> {
     /// The rows, the heaviest first.
     pub(crate) fn into_rows(self) -> Vec<(G, A)> {
         let mut rows = Vec::from_iter(self.0);
-        rows.sort_by(|(_, one), (_, other)| other.weight().total_cmp(&one.weight()));
+        rows.sort_unstable_by(Self::heaviest_first);
         rows
     }
 
     fn shrink(&mut self) {
         while self.0.len() > CAPACITY / 2 {
-            for (rank, (group, amount)) in std::mem::take(self).into_rows().into_iter().enumerate() {
+            let mut rows = Vec::from_iter(self.0.drain());
+            rows.select_nth_unstable_by(MAX_ROWS, Self::heaviest_first);
+            for (rank, (group, amount)) in rows.into_iter().enumerate() {
                 // One more row stays, because the sum of the light groups may be among the heaviest.
                 let group = if rank <= MAX_ROWS { group } else { group.wider() };
                 self.0.entry(group).or_default().add(amount);
             }
         }
     }
+
+    /// The names break a tie, so the order of the hashes decides nothing.
+    fn heaviest_first((group, amount): &(G, A), (other_group, other_amount): &(G, A)) -> Ordering {
+        other_amount.weight().total_cmp(&amount.weight()).then_with(|| group.cmp(other_group))
+    }
 }
 
 impl<G, A> Default for Tally<G, A> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(HashMap::default())
     }
 }
 
 /// `None` stands for all other groups.
-impl<T: Ord> Group for Option<T> {
+impl<T: Ord + Hash> Group for Option<T> {
     fn wider(self) -> Self {
         None
     }
