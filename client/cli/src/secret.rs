@@ -7,15 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use muster_client::api::health::ClusterHealth;
 use muster_client::{Client, Error};
-use muster_doctor::views::current;
 use muster_secret::{Authority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
 
 use crate::connect::Connect;
 use crate::failure::{Failure, Status};
 use crate::output;
-use crate::survey::survey;
 
 /// A server notices a changed file within this time.
 const RELOAD: Duration = Duration::from_secs(1);
@@ -100,13 +99,13 @@ async fn rotate(file: &Path, force: bool, connect: &Connect) -> Result<(), Failu
 async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     loop {
-        let members = client.members().await?.members;
-        let views = survey(client, []).await;
+        // One node asks the others, because this command may reach only a forwarded port.
+        let ClusterHealth { members, statuses, .. } = client.cluster_health().await?;
         let has_file = |id| {
-            let status = views.iter().flat_map(|view| &view.status).find(|status| status.id == id);
+            let status = statuses.iter().find(|status| status.id == id);
             status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
         };
-        let behind: Vec<&str> = current(&members).filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
+        let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
         if behind.is_empty() {
             return Ok(());
         }

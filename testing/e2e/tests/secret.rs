@@ -130,3 +130,18 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
     assert_eq!(load.stop().await.not_acked().count(), 0);
     assert!(!site.as_root(&["doctor", "-r", &site.cluster.registry.url()]).await.out.contains("secret"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_checks_all_nodes_through_one_port() {
+    let mut site = Secured::new(Plan::new(2).lay(), &[]).await;
+    site.cluster.registry.start().await;
+    site.cluster.spawn_all();
+    site.cluster.ready_all().await;
+    site.as_root(&["wait", "voters=2"]).await.exits(0);
+    let rotate = ["--no-discovery", "secret", "rotate", &site.file("secret")];
+    site.as_root(&rotate).await.exits(0);
+
+    site.cluster.nodes[1].kill();
+    let refused = site.as_root(&[&["--timeout", "3s"], &rotate[..]].concat()).await;
+    assert!(refused.err.contains("lack the present file: n2"), "{}", refused.err);
+}
