@@ -53,7 +53,7 @@ pub struct Report {
 pub enum NotRecorded {
     /// Another cluster is known; `None`: several are. Nothing was recorded, and a retry will not help.
     #[error(
-        "another cluster is known under this name; join it, or delete its record with DELETE /clusters/NAME?cluster_id=ID"
+        "another cluster is known under this name; join it, or delete its record with `muster registry --forget ID`"
     )]
     Stands(Option<Standing>),
     /// This registry started without saved data a moment ago. Nothing was recorded; retry after that long.
@@ -61,7 +61,7 @@ pub enum NotRecorded {
     Quiet(Duration),
     /// Too many names. Nothing was recorded.
     #[error(
-        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone with DELETE /clusters/NAME"
+        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone with `muster registry --forget`"
     )]
     Full,
     /// The disk failed. The record may or may not be there after a restart. The same founding may be sent again.
@@ -334,10 +334,10 @@ impl Inner {
         for (name, ids) in now.iter().filter(|conflict| !self.logged_conflicts.contains(conflict)) {
             // With the id, the call can be repeated without harm.
             let recorded = self.registrations.foundings().get(name).map(|founding| founding.cluster_id);
-            let record = recorded.map(|id| format!("?cluster_id={id}")).unwrap_or_default();
+            let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
                 "more than one cluster has the name {name}: {}; newcomers are sent to none of them. Stop the nodes of all but \
-                 one, or delete a wrong record with DELETE /clusters/{name}{record}",
+                 one, or delete a wrong record with `muster registry --cluster {name:?} --forget{record}`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }

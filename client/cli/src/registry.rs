@@ -7,6 +7,7 @@ use muster_client::Error;
 use muster_client::api::registry::{Cluster, Node};
 use muster_client::http::Registry as Remote;
 use muster_doctor::views::Registered;
+use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
 use crate::node;
@@ -21,10 +22,18 @@ use crate::output::{self, Cell, Format, Tone};
   muster registry --registry-address http://10.0.0.1:8080 --cluster prod
 
 Without --registry-address, it asks http://127.0.0.1:8080.")]
-pub(crate) struct Registry {}
+pub(crate) struct Registry {
+    /// Delete the record of a cluster that is gone for good, so that another cluster can take its name. With an id, only
+    /// the record of that cluster is deleted
+    #[arg(long, value_name = "CLUSTER_ID")]
+    forget: Option<Option<Uuid>>,
+}
 
 impl Registry {
     pub(crate) async fn run(self, registries: &[Remote], cluster: &str, format: Format) -> Result<(), Failure> {
+        if let Some(only) = self.forget {
+            return forget(registries, cluster, only, format).await;
+        }
         let mut failed = Vec::new();
         for registry in registries {
             match ask(registry, cluster).await {
@@ -43,6 +52,22 @@ impl Registry {
             }
         }
     }
+}
+
+async fn forget(registries: &[Remote], name: &str, only: Option<Uuid>, format: Format) -> Result<(), Failure> {
+    for registry in registries {
+        let existed = match only {
+            Some(id) => registry.release(name, id).await?,
+            None => registry.forget_cluster(name).await?,
+        };
+        let url = registry.endpoint();
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "registry": url, "existed": existed }))?,
+            _ if existed => output::line(&format!("{url} has deleted its record of the cluster `{name}`"))?,
+            _ => output::line(&format!("{url} has no such record of the cluster `{name}`"))?,
+        }
+    }
+    Ok(())
 }
 
 pub(crate) async fn ask(registry: &Remote, name: &str) -> Result<Registered, Error> {

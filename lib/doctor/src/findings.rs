@@ -574,8 +574,8 @@ impl Report {
                 );
                 // The id makes the call harmless when it is repeated.
                 let advice = format!(
-                    "New nodes would look for the wrong cluster. Correct the record with DELETE /clusters/{}?cluster_id={} at the registry.",
-                    cluster.name, founding.cluster_id
+                    "New nodes would look for the wrong cluster. Delete the record with `muster registry -r {} --cluster {:?} --forget {}`.",
+                    view.address, cluster.name, founding.cluster_id
                 );
                 self.add(Level::Warning, what, advice);
             }

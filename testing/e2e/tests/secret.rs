@@ -68,6 +68,9 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     anonymous.get(format!("{registry}/nodes")).expect(401).await;
     profile.get(format!("{registry}/nodes")).ok().await;
     profile.delete(format!("{registry}/clusters/muster")).expect(401).await;
+    let forget = async |id: &[&str]| site.as_root(&[&["registry", "-r", &registry, "--forget"], id].concat()).await;
+    assert!(forget(&[&uuid::Uuid::max().to_string()]).await.exits(0).out.contains("no such record"));
+    assert!(forget(&[]).await.exits(0).out.contains("has deleted"));
 
     profile.get(site.url("/kv/k")).ok().await;
     site.as_root(&["--no-discovery", "user", "logout", "app"]).await.exits(0);

@@ -11,7 +11,6 @@ use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
 use muster_client::http::{Credentials, Registry};
 use parking_lot::Mutex;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,8 +35,8 @@ pub struct Picture {
     pub own: Option<Uuid>,
     /// Clusters that were recovered as that one.
     pub replaced: Vec<Uuid>,
-    /// The URL of the cluster's record at each registry.
-    pub records: Vec<String>,
+    /// The flags of `muster` that name these registries and this cluster.
+    pub command_flags: String,
 }
 
 impl Picture {
@@ -52,7 +51,9 @@ impl Picture {
             (Standing::Conflict(ids), _) => {
                 let ids = ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
                 Some(format!(
-                    "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one"
+                    "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one, and \
+                     delete the record of a stopped cluster with `muster registry {} --forget ID`",
+                    self.command_flags
                 ))
             }
             (Standing::Cluster(theirs), Some(own)) => Some(format!(
@@ -74,12 +75,11 @@ impl Picture {
             Standing::Waiting(reason) => format!("no cluster yet; {reason}"),
             Standing::Offered => "no cluster yet; this node may found it".to_owned(),
             Standing::Cluster(id) if self.own.is_none() && self.seeds.iter().all(|seed| seed.cluster_id.is_none()) => {
-                let records: Vec<String> = self.records.iter().map(|url| format!("'{url}?cluster_id={id}'")).collect();
                 format!(
                     "the registries know cluster {id}, but no running member that could let this node in. Start its \
-                     nodes. If they are gone for good, start over with an empty cluster: curl -X DELETE {} \
-                     (outside Docker, use the published address of the registry)",
-                    records.join(" ")
+                     nodes. If they are gone for good, start over with an empty cluster: \
+                     `muster registry {} --forget {id}`",
+                    self.command_flags
                 )
             }
             Standing::Cluster(id) if self.own.is_none() => {
@@ -141,9 +141,9 @@ impl Discovery {
         let unheard = registries.iter().map(|registry| (registry.endpoint().to_owned(), Word::Untried)).collect();
         let own = registration.cluster_id;
         let replaced = registration.replaces.clone();
-        let name = utf8_percent_encode(&registration.cluster, NON_ALPHANUMERIC);
-        let records = registries.iter().map(|registry| format!("{}/clusters/{name}", registry.endpoint())).collect();
-        let picture = watch::Sender::new(Picture { own, replaced, records, ..Picture::default() });
+        let addresses: String = registries.iter().map(|registry| format!("-r {} ", registry.endpoint())).collect();
+        let command_flags = format!("{addresses}--cluster {:?}", registration.cluster);
+        let picture = watch::Sender::new(Picture { own, replaced, command_flags, ..Picture::default() });
         let shared = AgentShared {
             id,
             registries,
@@ -350,6 +350,6 @@ fn draw(registries: &[Said], own: Option<Uuid>, before: &Picture) -> Picture {
         answering,
         own,
         replaced: Vec::new(),
-        records: before.records.clone(),
+        command_flags: before.command_flags.clone(),
     }
 }

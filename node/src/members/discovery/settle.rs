@@ -149,7 +149,7 @@ impl Discovery {
                 Ok(false) => {
                     warn!(
                         "the registry does not know cluster {cluster_id} any more; this node goes on waiting for it. \
-                         If that cluster is gone for good, send DELETE /clusters/{} to the registry",
+                         If that cluster is gone for good, run `muster registry --cluster {:?} --forget`",
                         self.cluster()
                     );
                     said = true;
