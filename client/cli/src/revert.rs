@@ -74,6 +74,9 @@ impl Revert {
         };
         let present = client.revision_at(None).await?;
         let differences = Differences::new(client, &self.prefix, target, present).await?;
+        if differences.old.next.is_none() && differences.present.next.is_none() {
+            output::remark("/kv has no key with this prefix, now or at the target. For the ring, use a backup.");
+        }
         if !self.dry_run {
             client.pause_retention(&self.prefix).await?;
         }

@@ -52,7 +52,10 @@ enum SecretCommand {
         force: bool,
     },
     /// Print the certificate of the cluster's authority, for clients with a password and for browsers
-    Ca { file: PathBuf },
+    Ca {
+        #[arg(env = "MUSTER_SECRET")]
+        file: PathBuf,
+    },
 }
 
 impl Secret {

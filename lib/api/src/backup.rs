@@ -76,12 +76,14 @@ impl std::fmt::Display for Summary {
 /// Reads the beginning of a file, and returns its format. `None`: the file is not a backup.
 ///
 /// # Errors
-/// When the file cannot be read, or has a newer format.
+/// When the file cannot be read, is empty or compressed, or has a newer format.
 pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
     let mut first = Vec::new();
     file.take(10).read_to_end(&mut first)?;
     match first.strip_prefix(MAGIC).and_then(<[u8]>::as_array).copied().map(u16::from_le_bytes) {
         Some(format) if format > FORMAT => Err(io::Error::other("a newer release has written it; use that release")),
+        None if first.is_empty() => Err(io::Error::other("it is empty (Docker passes standard input only with -i)")),
+        None if first.starts_with(b"\x1f\x8b") => Err(io::Error::other("it is compressed; pass it through gunzip")),
         format => Ok(format),
     }
 }

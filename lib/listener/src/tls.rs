@@ -231,7 +231,10 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE] {
-        peer.missing_credential = tls.is_required().then_some("this server needs TLS; use https://");
+        peer.missing_credential = tls.is_required().then_some(match tls.secret {
+            Some(_) => "this server needs TLS and credentials; use --secret or --profile, or https:// in other clients",
+            None => "this server needs TLS; use https://",
+        });
         return Ok((Either::Left(stream), peer));
     }
     let client = stream.peer_addr()?.ip();

@@ -3,7 +3,7 @@
 pub(crate) mod lines;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufWriter, Stdout};
+use std::io::{self, BufWriter, IsTerminal, Stdout};
 use std::time::Duration;
 
 use clap::Args;
@@ -48,6 +48,11 @@ type Output = LineWriter<BufWriter<Stdout>>;
 
 impl Export {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        // `docker exec -t` mixes standard error into a redirected output.
+        if io::stdout().is_terminal() {
+            let message = "a terminal would damage the export; redirect the output, and use `docker exec` without -t";
+            return Err(Failure::new(Status::Usage, message));
+        }
         let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
         if self.ring { self.add_ring(client, &mut file).await } else { self.add_kv(client, &mut file).await }?;
         output::remark(&format!("exported {}", output::count(file.finish()? as usize, "key", "keys")));
