@@ -130,12 +130,16 @@ fn push<T>(queue: &mut VecDeque<T>, newest: T, limit: usize) {
 
 /// Takes samples until the server has stopped.
 pub(super) async fn record(app: Weak<AppState>) {
-    let mut last: Option<(Instant, u64)> = None;
+    let mut last: Option<(Instant, Option<u64>)> = None;
     while let Some(app) = app.upgrade() {
         let now = Instant::now();
         let revision = app.keyspace.revision();
-        if let Some((then, before)) = last.replace((now, revision)) {
-            app.activity.take_sample((now - then).as_secs_f64(), revision.saturating_sub(before), app.admin.lag());
+        let has_data = app.keyspace.has_data().is_ok();
+        if let Some((then, before)) = last.replace((now, has_data.then_some(revision))) {
+            // The first data of a node is no load. Nor are skipped revisions, which lie before the history.
+            let oldest = app.keyspace.history().map_or(0, |history| history.oldest_revision());
+            let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
+            app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag());
         }
         drop(app);
         sleep(STEP).await;

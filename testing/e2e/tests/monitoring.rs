@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use muster_api::cluster::Activity;
 use muster_api::lease::{LeasePage, LockPage};
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
@@ -189,5 +190,21 @@ async fn an_idle_time_does_not_look_like_an_outage() {
     for node in &cluster.nodes {
         let answer = cluster.http.get(node.url("/kv")).ok().await;
         assert!(answer.needs("Muster-Staleness-Ms").parse::<u64>().unwrap() < 2_000, "{answer:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn skipped_revisions_do_not_count_as_writes() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.http.post(cluster.nodes[0].url("/cluster/revision"), &json!({"revision": 1_000_000})).ok().await;
+    let new = cluster.add(&[]);
+    cluster.nodes[new].start().await;
+    for node in &cluster.nodes {
+        let samples = eventually("the node has samples", SOON, async || {
+            let activity: Activity = cluster.http.get(node.url("/cluster/activity")).ok().await.json();
+            Some(activity.samples).filter(|samples| samples.len() >= 2)
+        })
+        .await;
+        assert!(samples.iter().all(|sample| sample.writes < 100.0), "{samples:?}");
     }
 }
