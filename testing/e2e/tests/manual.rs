@@ -27,7 +27,7 @@ async fn undo() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Linux"]
+#[ignore = "needs Linux and the ports 8170 and 8171"]
 async fn backup() {
     run("backup", &Cluster::start_empty().await.endpoint(0)).await;
 }
