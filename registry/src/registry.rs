@@ -53,7 +53,7 @@ pub struct Report {
 pub enum NotRecorded {
     /// Another cluster is known; `None`: several are. Nothing was recorded, and a retry will not help.
     #[error(
-        "another cluster is known under this name; join it, or delete its record with `muster registry --forget ID`"
+        "another cluster is known under this name; join it, or delete its record with `muster registry -r URL --cluster NAME --forget ID`"
     )]
     Stands(Option<Standing>),
     /// This registry started without saved data a moment ago. Nothing was recorded; retry after that long.
@@ -61,7 +61,7 @@ pub enum NotRecorded {
     Quiet(Duration),
     /// Too many names. Nothing was recorded.
     #[error(
-        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone with `muster registry --forget`"
+        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone with `muster registry -r URL --cluster NAME --forget`"
     )]
     Full,
     /// The disk failed. The record may or may not be there after a restart. The same founding may be sent again.

@@ -31,13 +31,16 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) async fn run(self, registries: &[Remote], cluster: &str, format: Format) -> Result<(), Failure> {
-        if let Some(only) = self.forget {
-            return forget(registries, cluster, only, format).await;
-        }
         let mut failed = Vec::new();
         for registry in registries {
-            match ask(registry, cluster).await {
-                Ok(view) => show(&view, cluster, format)?,
+            let answered = match self.forget {
+                Some(only) => {
+                    forget(registry, cluster, only).await.map(|existed| show_forgotten(registry, existed, format))
+                }
+                None => ask(registry, cluster).await.map(|view| show(&view, cluster, format)),
+            };
+            match answered {
+                Ok(shown) => shown?,
                 Err(Error::NoAnswer { tried, .. }) => {
                     failed.extend(tried.iter().map(|tried| format!("the registry does not answer: {tried}")));
                 }
@@ -54,18 +57,19 @@ impl Registry {
     }
 }
 
-async fn forget(registries: &[Remote], name: &str, only: Option<Uuid>, format: Format) -> Result<(), Failure> {
-    for registry in registries {
-        let existed = match only {
-            Some(id) => registry.release(name, id).await?,
-            None => registry.forget_cluster(name).await?,
-        };
-        let url = registry.endpoint();
-        match format {
-            Format::Json => output::json(&serde_json::json!({ "registry": url, "existed": existed }))?,
-            _ if existed => output::line(&format!("{url} has deleted its record of the cluster `{name}`"))?,
-            _ => output::line(&format!("{url} has no such record of the cluster `{name}`"))?,
-        }
+async fn forget(registry: &Remote, name: &str, only: Option<Uuid>) -> Result<bool, Error> {
+    match only {
+        Some(id) => registry.release(name, id).await,
+        None => registry.forget_cluster(name).await,
+    }
+}
+
+fn show_forgotten(registry: &Remote, existed: bool, format: Format) -> Result<(), Failure> {
+    let url = registry.endpoint();
+    match format {
+        Format::Json => output::json(&serde_json::json!({ "registry": url, "existed": existed }))?,
+        _ if existed => output::line(&format!("{url} has deleted the record"))?,
+        _ => output::line(&format!("{url} has no such record"))?,
     }
     Ok(())
 }

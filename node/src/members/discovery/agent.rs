@@ -78,7 +78,7 @@ impl Picture {
                 format!(
                     "the registries know cluster {id}, but no running member that could let this node in. Start its \
                      nodes. If they are gone for good, start over with an empty cluster: \
-                     `muster registry {} --forget {id}`",
+                     run `muster registry {} --forget {id}` where this node runs",
                     self.command_flags
                 )
             }

@@ -149,8 +149,8 @@ impl Discovery {
                 Ok(false) => {
                     warn!(
                         "the registry does not know cluster {cluster_id} any more; this node goes on waiting for it. \
-                         If that cluster is gone for good, run `muster registry --cluster {:?} --forget`",
-                        self.cluster()
+                         If that cluster is gone for good, run `muster registry {} --forget`",
+                        self.picture().borrow().command_flags
                     );
                     said = true;
                 }

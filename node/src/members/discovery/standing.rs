@@ -71,7 +71,7 @@ pub(super) fn weigh(registries: &[Said]) -> Standing {
     if let Some((url, id)) = answers().find_map(|(url, answer)| Some((url, known(answer).next()?))) {
         return Standing::Waiting(format!(
             "registry {url} has a record of cluster {id}, of which no node is up; if that cluster is gone for good, \
-             delete the record there with `muster registry --forget {id}`"
+             delete the record there with `muster registry -r {url} --cluster NAME --forget {id}`"
         ));
     }
     match word {
