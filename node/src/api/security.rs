@@ -1,16 +1,18 @@
 //! How this node is secured. With a secret, it also turns authentication on.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_api::cluster::Security;
 use muster_api::users::ROOT;
 use muster_cluster::world;
 use muster_listener::Tls;
+use tokio::sync::watch;
 
 use super::AppState;
+use crate::members::roster::Card;
 use crate::model::Author;
-use crate::model::users::{Secrets, UserChange};
+use crate::model::users::{Secrets, UserChange, Users};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,6 +25,15 @@ pub(super) async fn keep_users_required(app: Weak<AppState>) {
         }
         drop(app);
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Tells joining nodes through gossip whether the cluster has users. Runs until the node has stopped.
+pub(super) async fn announce_users(mut users: watch::Receiver<Arc<Users>>, card: watch::Sender<Card>) {
+    users.mark_changed();
+    while users.changed().await.is_ok() {
+        let has_users = users.borrow().enabled;
+        card.send_if_modified(|card| std::mem::replace(&mut card.has_users, has_users) != has_users);
     }
 }
 

@@ -80,6 +80,7 @@ impl Gossip {
             priority: flags.priority,
             version: ClusterVersion::NEWEST,
             phase: if is_new { Phase::Joining } else { Phase::Serving },
+            has_users: false,
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };

@@ -37,6 +37,9 @@ pub struct Card {
     /// Whether it is joining or leaving.
     #[serde(skip)]
     pub phase: Phase,
+    /// Whether its data requires a user for each request. Releases before 3.8 do not tell.
+    #[serde(skip)]
+    pub has_users: bool,
 }
 
 /// The place of a node in its life as a member. The leader plans the moves of the ring accordingly.
@@ -78,6 +81,7 @@ impl Card {
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
+        bytes.push(self.has_users.into());
         bytes.into()
     }
 
@@ -125,8 +129,9 @@ impl Card {
         };
         let (zone, bytes) = postcard::take_from_bytes(bytes).ok()?;
         let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
-        let phase = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { founder_vote, zone, version, phase, ..self })
+        let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
+        let has_users = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self { founder_vote, zone, version, phase, has_users, ..self })
     }
 }
 
@@ -186,9 +191,9 @@ impl Roster {
             && self.members.iter().zip(&other.members).all(|((a, x), (b, y))| a == b && still(x) == still(y))
     }
 
-    /// Whether any member is in a cluster.
-    pub fn has_cluster(&self) -> bool {
-        self.members.values().any(|entry| entry.card.cluster_id.is_some())
+    /// Whether any member requires users.
+    pub fn has_users(&self) -> bool {
+        self.members.values().any(|entry| entry.card.has_users)
     }
 
     /// A member's name, or its id if it has none.
@@ -223,6 +228,7 @@ mod tests {
             priority: -3,
             version: ClusterVersion::NEWEST,
             phase: Phase::Leaving,
+            has_users: true,
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
@@ -263,6 +269,7 @@ mod tests {
             priority: i32::MIN,
             version: ClusterVersion::NEWEST,
             phase: Phase::Leaving,
+            has_users: true,
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };

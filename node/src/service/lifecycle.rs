@@ -44,7 +44,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Lifecycle {
     context: Context,
-    card: watch::Sender<Card>,
+    pub(crate) card: watch::Sender<Card>,
     replication: Arc<Replication>,
     keyspace: Arc<Keyspace>,
     storage: Arc<Storage>,

@@ -319,7 +319,7 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_lacks_the_users_shows_no_members() {
     let mut cluster = Cluster::start(2).await;
-    as_root(&cluster.endpoint(0), "user add root").await;
+    as_root(&cluster.endpoint(1), "--no-discovery user add root").await;
     // The cluster has no majority now, so it cannot admit the new node.
     cluster.nodes[0].kill();
     let new = cluster.add(&[]);

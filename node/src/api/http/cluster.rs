@@ -37,7 +37,7 @@ struct Nothing {}
     responses(
         (status = 200, body = Members,
             description = "The members as gossip sees them, with their roles in replication."),
-        BadRequest, Overloaded,
+        BadRequest, Overloaded, Unavailable,
     ),
 ))]
 pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
@@ -50,7 +50,7 @@ pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<Htt
     method(get, head), path = "/cluster/state", tag = "cluster", operation_id = "state",
     responses(
         (status = 200, body = State, description = "Both sets, with the keys `<id>=<address>`."),
-        BadRequest, Overloaded,
+        BadRequest, Overloaded, Unavailable,
     ),
 ))]
 pub(super) async fn state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {

@@ -126,10 +126,10 @@ async fn guarded(
     if is_uninformed && only_reads(request) && app.gate.is_enabled() {
         return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
     }
-    // It does not show the members of a cluster that may have users. With a secret, only root has come this far.
     let shows_members = matches!(at.route, Route::Members | Route::State | Route::ClusterHealth);
-    if shows_members && !app.gate.awaits_users() && app.admin.view.roster().has_cluster() {
-        app.keyspace.has_data()?;
+    let is_root = || muster_listener::peer(request).is_some_and(|peer| peer.is_root());
+    if is_uninformed && shows_members && app.admin.view.roster().has_users() && !is_root() {
+        return Err(ReadError::NotReady("this node has yet to get the users; use another one".to_owned()).into());
     }
     response
 }
