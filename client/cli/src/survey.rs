@@ -46,14 +46,14 @@ pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = Strin
 /// Lets a node ask the members that this command cannot reach, and returns those that do not answer that node either.
 /// `None`: no member is in doubt, or the node cannot tell.
 pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
-    let mut silent = up_elsewhere(views);
-    if silent.is_empty() {
+    if up_elsewhere(views).is_empty() {
         return None;
     }
-    let reached = views.iter().find(|view| view.members.is_ok())?;
+    let reached = views.iter().find(|view| view.status.as_ref().is_ok_and(|status| status.leader.is_some()))?;
     let health = client.at(&reached.address).ok()?.cluster_health().await.ok()?;
-    silent.retain(|id| !health.unasked.contains(id) && health.statuses.iter().all(|status| status.id != *id));
-    Some(silent)
+    let admitted = health.members.iter().filter(|member| member.role.is_some()).map(|member| member.id);
+    let asked = admitted.filter(|id| !health.unasked.contains(id));
+    Some(asked.filter(|id| health.statuses.iter().all(|status| status.id != *id)).collect())
 }
 
 /// `http://host:port` without the scheme.

@@ -76,7 +76,7 @@ impl Report {
             findings: Vec::new(),
             members: members.into_values().collect(),
             reached: statuses(evidence).map(|status| status.id).collect(),
-            up_elsewhere: &up_elsewhere(&evidence.nodes) - &evidence.silent_peers,
+            up_elsewhere: up_elsewhere(&evidence.nodes),
             old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
         }
     }
@@ -114,7 +114,9 @@ impl Report {
             }
             let member = self.members.iter().find(|member| member.http == node.address);
             let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
-            if member.is_some_and(|member| self.up_elsewhere.contains(&member.id)) {
+            if member.is_some_and(|member| {
+                self.up_elsewhere.contains(&member.id) && !evidence.silent_peers.contains(&member.id)
+            }) {
                 unreachable.push(name);
                 continue;
             }

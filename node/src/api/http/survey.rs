@@ -101,7 +101,7 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
         if app.admin.inspector.is_too_old(member.id) {
             unasked.push(member.id);
         } else if !member.http.is_empty() {
-            if answer.is_err() {
+            if answer.is_err() && member.role.is_some() {
                 evidence.silent_peers.insert(member.id);
             }
             let view = answer.unwrap_or_else(|why| NodeView::silent(String::new(), why));
