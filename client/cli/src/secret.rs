@@ -106,6 +106,8 @@ async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -
         let ClusterHealth { members, statuses, .. } = client.cluster_health().await?;
         let has_file = |id| {
             let status = statuses.iter().find(|status| status.id == id);
+            // A node without a leader may not know all members.
+            let status = status.filter(|status| status.leader.is_some());
             status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
         };
         let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
@@ -113,7 +115,8 @@ async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let what = format!("these nodes do not answer, or lack the present file: {}", behind.join(", "));
+            let what =
+                format!("these nodes do not answer, know no leader, or lack the present file: {}", behind.join(", "));
             return Err(Failure::new(
                 Status::ConditionNotMet,
                 format!("{what}\nNothing was changed. --force goes on anyway."),

@@ -146,5 +146,5 @@ async fn a_rotation_checks_all_nodes_through_one_port() {
 
     site.cluster.nodes[1].kill();
     let refused = site.as_root(&[&["--timeout", "3s"], &rotate[..]].concat()).await;
-    assert!(refused.err.contains("lack the present file: n2"), "{}", refused.err);
+    assert!(refused.err.contains("n2") && refused.err.contains("Nothing was changed"), "{}", refused.err);
 }
