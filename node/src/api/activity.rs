@@ -136,7 +136,7 @@ pub(super) async fn record(app: Weak<AppState>) {
         let revision = app.keyspace.revision();
         let has_data = app.keyspace.has_data().is_ok();
         if let Some((then, before)) = last.replace((now, has_data.then_some(revision))) {
-            // The first data of a node is no load. Nor are skipped revisions, which lie before the history.
+            // Neither the first catch-up nor skipped revisions count as writes. A skip drops the history.
             let oldest = app.keyspace.history().map_or(0, |history| history.oldest_revision());
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
             app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag());

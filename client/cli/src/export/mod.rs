@@ -50,7 +50,7 @@ impl Export {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         // `docker exec -t` mixes standard error into a redirected output.
         if io::stdout().is_terminal() {
-            let message = "a terminal would damage the export; redirect the output, and use `docker exec` without -t";
+            let message = "a terminal would damage the export; redirect the output, and leave out -t in Docker";
             return Err(Failure::new(Status::Usage, message));
         }
         let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
