@@ -94,7 +94,7 @@ pub struct Coordinator {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
-    /// A read, or the search for an earlier attempt of the write.
+    /// A read. For a write, it is the search for an earlier attempt and for owners that answer.
     Read,
     /// The coordinator votes first, and then the others.
     Vote,
@@ -163,7 +163,10 @@ impl Operation {
     pub fn new(coordinator: Coordinator, slot: Slot, consistency: Consistency, write: Option<Write>) -> Self {
         // A write that may reach no majority reads first. If that fails, it has used no vote and left no offer in doubt.
         let is_hopeful = consistency.is_met([slot.readers()].into_iter(), |node| !coordinator.away.contains(&node));
-        let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !is_hopeful);
+        // The first owner may only seem to be away, and write the key as well. This write would then need a later dot,
+        // which an offer to a silent owner rules out. A read finds an owner that answers.
+        let is_first_owner = slot.readers().first() == Some(&coordinator.me);
+        let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !is_hopeful || !is_first_owner);
         let mut operation = Self {
             coordinator,
             slot,
@@ -253,7 +256,7 @@ impl Operation {
         self.advance();
     }
 
-    /// Call this if the replies take longer than usual. A read then asks all owners.
+    /// Call this if the replies of a [round](Self::round) take longer than usual. A read then asks all owners.
     pub fn hurry(&mut self) {
         self.is_late = true;
         if !self.has_ended {
@@ -323,6 +326,9 @@ impl Operation {
                 self.ask(usize::MAX, Output::Read);
             }
         } else if self.write.is_some() && !self.is_recalled {
+            let without_copy = self.owners.iter().filter(|(_, progress)| progress.recall().is_none());
+            self.coordinator.away = without_copy.map(|(node, _)| *node).collect();
+            self.is_late = false;
             self.begin(Phase::Vote);
         } else {
             self.store();

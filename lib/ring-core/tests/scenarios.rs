@@ -5,7 +5,9 @@
 //!
 //! ```text
 //! > members n1 n2:zone      the nodes that should own slots, new ones in ascending order
-//! > away n2 n3              only these nodes do not answer
+//! > away n2 n3              only these nodes refuse connections
+//! > silent n2               only these nodes leave the coordinator waiting
+//! > rewind 2                the clock goes back by these minutes
 //! > plan | settle           the leader commits one change of the layout, or all
 //! > get n1 one | put n1 red quorum     n1 coordinates a request; the value `-` deletes the key
 //! > write n1 red [ann]      only n1 stores it, with the context of a client
@@ -38,7 +40,9 @@ struct Run {
     layout: Layout,
     wanted: Wanted,
     away: BTreeSet<NodeNumber>,
+    silent: BTreeSet<NodeNumber>,
     now: u64,
+    writes: u64,
     copies: BTreeMap<NodeNumber, Record>,
     settled: BTreeMap<NodeNumber, u64>,
     /// Copies that were read, with the horizon at that time.
@@ -78,6 +82,8 @@ impl Run {
                 self.wanted = nodes.map(|(node, zone)| (id(node), zone.to_owned())).collect();
             }
             ["away", ref nodes @ ..] => self.away = nodes.iter().copied().map(number).collect(),
+            ["silent", ref nodes @ ..] => self.silent = nodes.iter().copied().map(number).collect(),
+            ["rewind", minutes] => self.now -= minutes.parse::<u64>().unwrap() * MINUTE,
             ["plan"] => return if self.plan() { self.progress() } else { "no change\n".to_owned() },
             ["settle"] => return self.settle(),
             ["get", node, consistency] => return self.operate(number(node), consistency, None),
@@ -137,10 +143,11 @@ impl Run {
 
     fn write(&mut self, node: &str, value: &str) -> Write {
         self.now += MINUTE;
+        self.writes += 1;
         let actor = Actor(number(node).0.into());
         let value = (value != "-").then(|| Bytes::from(value.to_owned()));
         Write {
-            id: self.now,
+            id: self.writes,
             is_repeated: false,
             actor,
             now: self.now,
@@ -199,6 +206,7 @@ impl Run {
         let mut operation = Operation::new(coordinator, self.slot().clone(), consistency, write);
         let mut out = String::new();
         let mut sent = VecDeque::new();
+        let mut hurried_round = None;
         loop {
             while let Some(output) = operation.poll() {
                 match output {
@@ -215,7 +223,22 @@ impl Run {
                     Output::End(Err(other)) => out += &format!("{other:?}\n"),
                 }
             }
-            let Some((round, call, to, record)) = sent.pop_front() else { return out };
+            let Some((round, call, to, record)) = sent.pop_front() else {
+                if operation.has_ended() {
+                    return out;
+                }
+                if hurried_round == Some(operation.round()) {
+                    operation.give_up();
+                } else {
+                    hurried_round = Some(operation.round());
+                    operation.hurry();
+                }
+                continue;
+            };
+            if self.silent.contains(&to) {
+                out += &format!("  {call} {}: silence\n", name(&to));
+                continue;
+            }
             let is_away = self.away.contains(&to);
             let own = self.copy(to);
             let (reply, text) = match record {

@@ -150,7 +150,13 @@ impl Running {
                 None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
                     // This node may have been paused. Another owner may carry the request out by now.
                     _ if Instant::now() >= deadline && !self.awaits_offers() => self.operation.give_up(),
-                    Ok((owner, round, reply)) => self.operation.handle(owner, round, reply),
+                    Ok((owner, round, reply)) => {
+                        let round_before = self.operation.round();
+                        self.operation.handle(owner, round, reply);
+                        if self.operation.round() != round_before {
+                            until = deadline.min(Instant::now() + HEDGE_DELAY);
+                        }
+                    }
                     Err(_) => {
                         self.operation.hurry();
                         until = deadline;
