@@ -9,7 +9,7 @@ use muster_api::health::{Check, Finding, Level};
 use uuid::Uuid;
 
 use super::Evidence;
-use crate::views::{self, up_elsewhere};
+use crate::views::{self, NodeView, up_elsewhere};
 use crate::words::{called, count, kept_deletes, short, state_text};
 
 /// 100 ms: twice the default heartbeat. Every write waits for a log sync.
@@ -107,7 +107,7 @@ impl Report {
             return self.add(Level::Critical, what, "Start nodes, or name one with --endpoint.");
         }
         let mut unreachable = Vec::new();
-        for node in &evidence.nodes {
+        for node in evidence.nodes.iter().chain(&self.unasked_silent_peers(evidence)) {
             let Err(why) = &node.status else { continue };
             if node.health.as_ref().is_some_and(|health| !health.ok) {
                 continue; // It is up, and `readiness` says what it lacks.
@@ -144,6 +144,16 @@ impl Report {
             let advice = "The address may be valid only inside the cluster's network. To check such a node too, name an address that works with --endpoint.";
             self.add(Level::Note, what, advice);
         }
+    }
+
+    /// Views of the silent peers that this command has not asked itself, as with `--no-discovery`.
+    fn unasked_silent_peers(&self, evidence: &Evidence) -> Vec<NodeView> {
+        let was_asked = |member: &Member| {
+            self.reached.contains(&member.id) || evidence.nodes.iter().any(|node| node.address == member.http)
+        };
+        let silent = self.members.iter().filter(|member| evidence.silent_peers.contains(&member.id));
+        let unasked = silent.filter(|member| !member.http.is_empty() && !was_asked(member));
+        unasked.map(|member| NodeView::silent(member.http.clone(), "another node got no answer".to_owned())).collect()
     }
 
     fn identity(&mut self, evidence: &Evidence) {

@@ -6,7 +6,7 @@ use muster_api::registry::Cluster;
 use muster_api::ring::{KeptDeletes, Ring, RingNode};
 
 use super::*;
-use crate::views::{NodeView, Registered, RegistryView};
+use crate::views::{Registered, RegistryView};
 
 const CLUSTER: Uuid = Uuid::from_u128(99);
 
@@ -136,6 +136,18 @@ fn nodes_with_addresses_that_are_not_valid_here_are_well() {
         assert!(found.iter().all(|finding| finding.level == Level::Note), "{found:?}");
         assert_eq!(found[0].what, "not reachable from here, but connected to the other nodes: n1 (h:1), n2 (h:2)");
         assert_eq!(found[1].what, "3 of 3 voters are up; 1 of them may fail now");
+    }
+}
+
+#[test]
+fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
+    for asked in [3, 1] {
+        let mut evidence = Evidence { silent_peers: [id(3)].into(), ..well() };
+        silence(&mut evidence, 3);
+        evidence.nodes.truncate(asked);
+        let found = found(&evidence);
+        let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
+        assert!(matches!(warnings[..], [(_, what)] if what.starts_with("n3 (h:3) does not answer")), "{found:?}");
     }
 }
 
