@@ -163,8 +163,8 @@ impl Operation {
     pub fn new(coordinator: Coordinator, slot: Slot, consistency: Consistency, write: Option<Write>) -> Self {
         // A write that may reach no majority reads first. If that fails, it has used no vote and left no offer in doubt.
         let is_hopeful = consistency.is_met([slot.readers()].into_iter(), |node| !coordinator.away.contains(&node));
-        // The first owner may only seem to be away, and write the key as well. This write would then need a later dot,
-        // which an offer to a silent owner rules out. A read finds an owner that answers.
+        // Any other owner than the first reads too, to find an owner that answers. The first owner may write the key
+        // meanwhile, so that this write needs a later dot. The dot cannot change while an offer is unanswered.
         let is_first_owner = slot.readers().first() == Some(&coordinator.me);
         let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !is_hopeful || !is_first_owner);
         let mut operation = Self {
@@ -326,6 +326,7 @@ impl Operation {
                 self.ask(usize::MAX, Output::Read);
             }
         } else if self.write.is_some() && !self.is_recalled {
+            // The offer goes to the owner that has answered. The other owner gets it only after a failure or a delay.
             let without_copy = self.owners.iter().filter(|(_, progress)| progress.recall().is_none());
             self.coordinator.away = without_copy.map(|(node, _)| *node).collect();
             self.is_late = false;

@@ -153,6 +153,7 @@ impl Running {
                     Ok((owner, round, reply)) => {
                         let round_before = self.operation.round();
                         self.operation.handle(owner, round, reply);
+                        // Each round waits anew before it asks further owners.
                         if self.operation.round() != round_before {
                             until = deadline.min(Instant::now() + HEDGE_DELAY);
                         }
