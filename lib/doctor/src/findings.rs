@@ -57,8 +57,10 @@ struct Report {
     members: Vec<Member>,
     /// The nodes that answered this command.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not answer, but are up (see [`up_elsewhere`]).
+    /// The nodes that did not answer, but that gossip takes for up (see [`up_elsewhere`]).
     up_elsewhere: BTreeSet<Uuid>,
+    /// See [`Evidence::silent_peers`].
+    silent_peers: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
 }
@@ -77,6 +79,7 @@ impl Report {
             members: members.into_values().collect(),
             reached: statuses(evidence).map(|status| status.id).collect(),
             up_elsewhere: up_elsewhere(&evidence.nodes),
+            silent_peers: evidence.silent_peers.clone(),
             old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
         }
     }
@@ -94,7 +97,11 @@ impl Report {
     }
 
     fn is_up(&self, id: Uuid) -> bool {
-        self.reached.contains(&id) || self.up_elsewhere.contains(&id)
+        self.reached.contains(&id) || self.answers_only_peers(id)
+    }
+
+    fn answers_only_peers(&self, id: Uuid) -> bool {
+        self.up_elsewhere.contains(&id) && !self.silent_peers.contains(&id)
     }
 
     fn silence(&mut self, evidence: &Evidence) {
@@ -114,9 +121,7 @@ impl Report {
             }
             let member = self.members.iter().find(|member| member.http == node.address);
             let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
-            if member.is_some_and(|member| {
-                self.up_elsewhere.contains(&member.id) && !evidence.silent_peers.contains(&member.id)
-            }) {
+            if member.is_some_and(|member| self.answers_only_peers(member.id)) {
                 unreachable.push(name);
                 continue;
             }
@@ -151,7 +156,7 @@ impl Report {
         let was_asked = |member: &Member| {
             self.reached.contains(&member.id) || evidence.nodes.iter().any(|node| node.address == member.http)
         };
-        let silent = self.members.iter().filter(|member| evidence.silent_peers.contains(&member.id));
+        let silent = self.members.iter().filter(|member| self.silent_peers.contains(&member.id));
         let unasked = silent.filter(|member| !member.http.is_empty() && !was_asked(member));
         unasked.map(|member| NodeView::silent(member.http.clone(), "another node got no answer".to_owned())).collect()
     }

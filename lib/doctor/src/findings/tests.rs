@@ -147,7 +147,9 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
         evidence.nodes.truncate(asked);
         let found = found(&evidence);
         let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
-        assert!(matches!(warnings[..], [(_, what)] if what.starts_with("n3 (h:3) does not answer")), "{found:?}");
+        let [(_, cause), (_, consequence)] = warnings[..] else { panic!("{found:?}") };
+        assert!(cause.starts_with("n3 (h:3) does not answer"), "{cause}");
+        assert_eq!(consequence, "no failure is tolerated now: 2 of 3 voters are up");
     }
 }
 
