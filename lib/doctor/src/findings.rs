@@ -1,5 +1,6 @@
 //! Turns the answers into findings, the most important first. Pure: no network, no clock.
 
+mod network;
 mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,8 +10,8 @@ use muster_api::health::{Check, Finding, Level};
 use uuid::Uuid;
 
 use super::Evidence;
-use crate::views::{self, NodeView, up_elsewhere};
-use crate::words::{called, count, kept_deletes, short, state_text};
+use crate::views::{self, up_elsewhere};
+use crate::words::{called, count, kept_deletes, short};
 
 /// 100 ms: twice the default heartbeat. Every write waits for a log sync.
 const SLOW_SYNC_MS: f64 = 100.0;
@@ -26,8 +27,6 @@ const KEPT_LONG_MS: u64 = 86_400_000;
 const OLD_COPY: &str = "data dir is an old copy";
 /// The check `cluster` of `/readyz` begins with this, unless the node knows of another cluster with the same name.
 const ONE_CLUSTER: &str = "part of cluster";
-/// The reason for a missing connection begins with this if the peer has answered.
-const DECLINED: &str = "declined";
 
 /// Returns the findings, the worst first.
 ///
@@ -102,63 +101,6 @@ impl Report {
 
     fn answers_only_peers(&self, id: Uuid) -> bool {
         self.up_elsewhere.contains(&id) && !self.silent_peers.contains(&id)
-    }
-
-    fn silence(&mut self, evidence: &Evidence) {
-        if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.answer.is_err()) {
-            let what = "no node is known, because the registry does not answer";
-            return self.add(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
-        }
-        if evidence.nodes.is_empty() {
-            let what = format!("no node of the cluster `{}` is known", evidence.cluster);
-            return self.add(Level::Critical, what, "Start nodes, or name one with --endpoint.");
-        }
-        let mut unreachable = Vec::new();
-        for node in evidence.nodes.iter().chain(&self.unasked_silent_peers(evidence)) {
-            let Err(why) = &node.status else { continue };
-            if node.health.as_ref().is_some_and(|health| !health.ok) {
-                continue; // It is up, and `readiness` says what it lacks.
-            }
-            let member = self.members.iter().find(|member| member.http == node.address);
-            let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
-            if member.is_some_and(|member| self.answers_only_peers(member.id)) {
-                unreachable.push(name);
-                continue;
-            }
-            let advice = match why {
-                why if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) => {
-                    "Check your --secret, --profile or --user."
-                }
-                why if why.contains("refused") => "Nothing listens there. Start the node, or look into its log.",
-                why if why.contains("no answer") => {
-                    "The process hangs, or the network is cut. Check that it runs, and look into its log."
-                }
-                _ => "Look into its log.",
-            };
-            let advice = match self.reached.is_empty() {
-                true => {
-                    format!("{advice} Or name another node with --endpoint, or a registry with --registry-address.")
-                }
-                false => advice.to_owned(),
-            };
-            let level = if self.reached.is_empty() { Level::Critical } else { Level::Warning };
-            self.add(level, format!("{name} does not answer: {why}"), advice);
-        }
-        if !unreachable.is_empty() {
-            let what = format!("not reachable from here, but connected to the other nodes: {}", unreachable.join(", "));
-            let advice = "The address may be valid only inside the cluster's network. To check such a node too, name an address that works with --endpoint.";
-            self.add(Level::Note, what, advice);
-        }
-    }
-
-    /// Views of the silent peers that this command has not asked itself, as with `--no-discovery`.
-    fn unasked_silent_peers(&self, evidence: &Evidence) -> Vec<NodeView> {
-        let was_asked = |member: &Member| {
-            self.reached.contains(&member.id) || evidence.nodes.iter().any(|node| node.address == member.http)
-        };
-        let silent = self.members.iter().filter(|member| self.silent_peers.contains(&member.id));
-        let unasked = silent.filter(|member| !member.http.is_empty() && !was_asked(member));
-        unasked.map(|member| NodeView::silent(member.http.clone(), "another node got no answer".to_owned())).collect()
     }
 
     fn identity(&mut self, evidence: &Evidence) {
@@ -304,86 +246,6 @@ impl Report {
                 let advice =
                     "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
                 self.add(Level::Warning, what, advice);
-            }
-        }
-    }
-
-    fn streams(&mut self, evidence: &Evidence) {
-        let of_a_cluster = || statuses(evidence).filter(|status| status.cluster_id.is_some());
-        let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
-        let mut cut: BTreeMap<(Uuid, Uuid), &str> = BTreeMap::new();
-        for from in here.values() {
-            for link in from.network.iter().filter(|link| !link.connected) {
-                // Without an error, the node has not tried to connect.
-                let Some(to) = here.get(&link.id) else { continue };
-                let Some(why) = &link.last_error else { continue };
-                // Nodes open streams only within a cluster. A peer without a leader says itself why it declines.
-                let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
-                if from.cluster_id == to.cluster_id && !is_explained {
-                    cut.insert((from.id, to.id), why);
-                }
-            }
-        }
-        for ((from, to), why) in &cut {
-            let both = cut.contains_key(&(*to, *from));
-            if both && from > to {
-                continue;
-            }
-            let from = self.name(*from);
-            let to = self.name(*to);
-            let what = match both {
-                true => format!("{from} and {to} cannot reach each other over their peer ports: {why}"),
-                false => format!("{from} cannot reach the peer port of {to}, though {to} reaches {from}: {why}"),
-            };
-            let advice = match why.starts_with(DECLINED) {
-                true => "The network is fine, because the peer has answered. Look into the logs of both nodes.",
-                false => {
-                    "Both nodes are up. Check the firewall and the route between them (TCP and UDP), and --advertise."
-                }
-            };
-            self.add(Level::Warning, what, advice);
-        }
-        for status in of_a_cluster() {
-            let known: BTreeSet<Uuid> = status.network.iter().map(|link| link.id).chain([status.id]).collect();
-            let unknown = status.voters.iter().map(|voter| voter.id);
-            let unknown: Vec<Uuid> = unknown.filter(|id| here.contains_key(id) && !known.contains(id)).collect();
-            if !unknown.is_empty() {
-                let what = format!("{} does not know the addresses of {}", status.name, self.names(&unknown));
-                let advice = "They have just started, or their addresses have changed. Restart one node with --join and the peer port of another, or with a registry.";
-                self.add(Level::Warning, what, advice);
-            }
-        }
-    }
-
-    fn gossip(&mut self, evidence: &Evidence) {
-        // For each member, the nodes that see it in each state.
-        let mut views: BTreeMap<Uuid, Vec<(MemberState, Vec<Uuid>)>> = BTreeMap::new();
-        for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
-            for member in &list.members {
-                let states = views.entry(member.id).or_default();
-                match states.iter_mut().find(|(state, _)| *state == member.state) {
-                    Some((_, by)) => by.push(list.local),
-                    None => states.push((member.state, vec![list.local])),
-                }
-            }
-        }
-        for (id, states) in views {
-            let name = self.name(id);
-            let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
-            let doubting: Vec<Uuid> =
-                states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
-            if self.reached.contains(&id) && !doubting.is_empty() {
-                let what = format!("{name} is up, but {} cannot reach it by gossip", self.names(&doubting));
-                let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
-                self.add(Level::Warning, what, advice);
-            } else if states.len() > 1 {
-                let sides = states.iter().map(|(state, by)| format!("{} at {}", state_text(*state), self.names(by)));
-                let what = format!("nodes disagree about {name}: {}", sides.collect::<Vec<_>>().join(", "));
-                self.add(
-                    Level::Note,
-                    what,
-                    "This is normal for some seconds after a change. If it persists, check the network.",
-                );
             }
         }
     }

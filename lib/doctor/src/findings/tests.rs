@@ -6,7 +6,7 @@ use muster_api::registry::Cluster;
 use muster_api::ring::{KeptDeletes, Ring, RingNode};
 
 use super::*;
-use crate::views::{Registered, RegistryView};
+use crate::views::{NodeView, Registered, RegistryView};
 
 const CLUSTER: Uuid = Uuid::from_u128(99);
 
