@@ -56,10 +56,8 @@ struct Report {
     members: Vec<Member>,
     /// The nodes that answered this command.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not answer, but that gossip takes for up (see [`up_elsewhere`]).
+    /// The nodes that did not answer, but are up (see [`up_elsewhere`]).
     up_elsewhere: BTreeSet<Uuid>,
-    /// See [`Evidence::silent_peers`].
-    silent_peers: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
 }
@@ -77,8 +75,7 @@ impl Report {
             findings: Vec::new(),
             members: members.into_values().collect(),
             reached: statuses(evidence).map(|status| status.id).collect(),
-            up_elsewhere: up_elsewhere(&evidence.nodes),
-            silent_peers: evidence.silent_peers.clone(),
+            up_elsewhere: &up_elsewhere(&evidence.nodes) - &evidence.silent_peers,
             old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
         }
     }
@@ -96,11 +93,7 @@ impl Report {
     }
 
     fn is_up(&self, id: Uuid) -> bool {
-        self.reached.contains(&id) || self.answers_only_peers(id)
-    }
-
-    fn answers_only_peers(&self, id: Uuid) -> bool {
-        self.up_elsewhere.contains(&id) && !self.silent_peers.contains(&id)
+        self.reached.contains(&id) || self.up_elsewhere.contains(&id)
     }
 
     fn identity(&mut self, evidence: &Evidence) {

@@ -30,7 +30,7 @@ impl Report {
             }
             let member = self.members.iter().find(|member| member.http == node.address);
             let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
-            if member.is_some_and(|member| self.answers_only_peers(member.id)) {
+            if member.is_some_and(|member| self.up_elsewhere.contains(&member.id)) {
                 unreachable.push(name);
                 continue;
             }
@@ -65,7 +65,7 @@ impl Report {
         let was_asked = |member: &Member| {
             self.reached.contains(&member.id) || evidence.nodes.iter().any(|node| node.address == member.http)
         };
-        let silent = self.members.iter().filter(|member| self.silent_peers.contains(&member.id));
+        let silent = self.members.iter().filter(|member| evidence.silent_peers.contains(&member.id));
         let unasked = silent.filter(|member| !member.http.is_empty() && !was_asked(member));
         unasked.map(|member| NodeView::silent(member.http.clone(), "another node got no answer".to_owned())).collect()
     }

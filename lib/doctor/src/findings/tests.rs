@@ -154,6 +154,14 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
 }
 
 #[test]
+fn a_hanging_leader_is_critical_while_its_followers_still_name_it() {
+    let mut evidence = Evidence { silent_peers: [id(1)].into(), ..well() };
+    silence(&mut evidence, 1);
+    let what = "the leader, n1, does not answer, and no other node has taken over: writes fail";
+    assert_eq!(found(&evidence)[0], (Level::Critical, what.to_owned()));
+}
+
+#[test]
 fn a_node_that_has_left_says_so_itself() {
     let mut evidence = well();
     let check = Check { ok: false, message: "this node has left".to_owned() };
