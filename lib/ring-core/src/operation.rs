@@ -88,7 +88,7 @@ pub enum Failure {
 pub struct Coordinator {
     /// Its number. It is one of the slot's readers.
     pub me: NodeNumber,
-    /// The owners that seem to be away. They are asked last.
+    /// The owners that seem to be away. They are asked last. After a write's read, they are those that sent no copy.
     pub away: BTreeSet<NodeNumber>,
 }
 
