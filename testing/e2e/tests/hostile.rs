@@ -118,6 +118,11 @@ async fn slow_and_greedy_clients_do_not_block_others() {
     let mut unread = connect(node.http(), EACH, large).await;
     let times = works(&cluster.http, &node.endpoint(), 30).await;
     figure("a write and a read of 20 kB among slow and greedy clients", &summary(&times).2);
+    let unread_bytes = async || node.metric::<u64>(&cluster.http, "muster_http_answer_bytes").await;
+    eventually("the unread responses reach the limit", SOON, async || {
+        (unread_bytes().await? >= 256 << 20).then_some(())
+    })
+    .await;
     let held = node.process.resident_bytes();
     figure(
         "memory of a node",
@@ -150,10 +155,7 @@ async fn slow_and_greedy_clients_do_not_block_others() {
     // A client that reads its response late must still receive it.
     assert!(hears(&mut unread[0], PATIENCE).await.starts_with("HTTP/1.1 200"));
     drop(unread);
-    eventually("the node releases the memory", SOON, async || {
-        (node.metric::<u64>(&cluster.http, "muster_http_answer_bytes").await? == 0).then_some(())
-    })
-    .await;
+    eventually("the node releases the memory", SOON, async || (unread_bytes().await? == 0).then_some(())).await;
     cluster.http.get(node.url("/kv/large")).ok().await;
 }
 
