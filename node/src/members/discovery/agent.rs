@@ -76,8 +76,9 @@ impl Picture {
             Standing::Offered => "no cluster yet; this node may found it".to_owned(),
             Standing::Cluster(id) if self.own.is_none() && self.seeds.iter().all(|seed| seed.cluster_id.is_none()) => {
                 format!(
-                    "the registries know cluster {id}, but no running member that could let this node in. Start its \
-                     nodes. If they are gone for good, start over with an empty cluster: \
+                    "the registries know cluster {id}, but no member yet that could let this node in. That is normal \
+                     for a moment in a new cluster. If it lasts, start the nodes of that cluster. If they are gone for \
+                     good, start over with an empty cluster: \
                      run `muster registry {} --forget {id}` where this node runs",
                     self.command_flags
                 )
