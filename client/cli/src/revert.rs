@@ -3,22 +3,25 @@
 //! The command compares two listings: at the target revision, and at the revision of the preview. It does so twice, for
 //! the preview and for the writes, so it keeps only one page of each listing in memory.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::str::FromStr;
 use std::time::Instant;
 
 use clap::Args;
-use muster_client::api::Key;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::kv::{MAX_PAGE, RETENTION_PAUSE, Value};
-use muster_client::api::lease::lock_of;
+use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::time::{Time, TimeError};
 use muster_client::api::txn::{Condition, Put};
+use muster_client::api::{ErrorCode, Key};
 use muster_client::http::{Entry, List};
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
 use serde_json::json;
 
 use crate::batch::{Batch, KeyWrite, Skipped};
+use crate::export::AT_ONCE;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -82,7 +85,7 @@ impl Revert {
         }
         let heading = format!("from revision {present} back to revision {target}:");
         say(format, &heading, json!({ "from": present, "to": target }))?;
-        let total = self.preview(differences.clone(), format).await?;
+        let total = self.preview(client, differences.clone(), format).await?;
         if self.dry_run || total == 0 {
             return Ok(());
         }
@@ -104,30 +107,33 @@ impl Revert {
         }
     }
 
-    /// Returns the number of changes.
-    async fn preview(&self, mut differences: Differences, format: Format) -> Result<usize, Failure> {
+    /// Returns the number of keys that differ.
+    async fn preview(&self, client: &Client, mut differences: Differences, format: Format) -> Result<usize, Failure> {
         let mut progress = Progress::of_keys("comparing", None);
-        let mut counts = [0; 3];
-        while let Some(Difference { key, old, present }) = differences.next().await? {
-            let (kind, verb) = match (old, present) {
-                (Some(_), None) => (0, "create"),
-                (Some(_), Some(_)) => (1, "change"),
-                (None, _) => (2, "delete"),
-            };
-            counts[kind] += 1;
-            if self.dry_run || counts.iter().sum::<usize>() <= PREVIEW {
-                progress.erase();
-                let line = format!("  {verb} {}", output::escaped(key.as_bytes()));
-                say(format, &line, json!({ "key": key, "action": verb }))?;
+        let mut counts = [0; 4];
+        let mut total = 0;
+        while let Some(actions) = next_actions(client, &mut differences).await? {
+            for (key, action) in actions {
+                counts[action as usize] += 1;
+                total += 1;
+                if self.dry_run || total <= PREVIEW {
+                    progress.erase();
+                    let line = format!("  {} {}", action.verb(), output::escaped(key.as_bytes()));
+                    say(format, &line, json!({ "key": key, "action": action.verb() }))?;
+                }
+                progress.advance(1);
             }
-            progress.advance(1);
         }
         drop(progress);
-        let [create, change, delete] = counts;
-        let total = create + change + delete;
-        let hint = if total > PREVIEW && !self.dry_run { "; --dry-run lists them all" } else { "" };
-        let line = format!("{create} to create, {change} to change, {delete} to delete{hint}");
-        say(format, &line, json!({ "create": create, "change": change, "delete": delete }))?;
+        let [create, change, delete, skip] = counts;
+        let mut line = format!("{create} to create, {change} to change, {delete} to delete");
+        if skip > 0 {
+            line += &format!(", {skip} to skip because a lease has ended");
+        }
+        if total > PREVIEW && !self.dry_run {
+            line += "; --dry-run lists them all";
+        }
+        say(format, &line, json!({ "create": create, "change": change, "delete": delete, "skip": skip }))?;
         Ok(total)
     }
 
@@ -186,6 +192,62 @@ fn confirm() -> Result<(), Failure> {
     }
     let hint = if io::stdin().is_terminal() { "" } else { "; without a terminal, add --yes" };
     Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
+}
+
+/// What a revert does to a key.
+#[derive(Clone, Copy)]
+enum Action {
+    Create,
+    Change,
+    Delete,
+    /// The old value had a lease, which has ended.
+    Skip,
+}
+
+impl Action {
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Change => "change",
+            Self::Delete => "delete",
+            Self::Skip => "skip",
+        }
+    }
+}
+
+/// The actions for the next page of differences, or `None` after the last one.
+async fn next_actions(client: &Client, differences: &mut Differences) -> Result<Option<Vec<(Key, Action)>>, Error> {
+    let mut page = Vec::new();
+    while page.len() < MAX_PAGE
+        && let Some(Difference { key, old, present }) = differences.next().await?
+    {
+        let action = match (&old, present) {
+            (Some(_), None) => Action::Create,
+            (Some(_), Some(_)) => Action::Change,
+            (None, _) => Action::Delete,
+        };
+        page.push((key, action, old.and_then(|old| old.lease)));
+    }
+    if page.is_empty() {
+        return Ok(None);
+    }
+    let ended = ended_leases(client, page.iter().filter_map(|(.., lease)| *lease).collect()).await?;
+    let actions = page.into_iter().map(|(key, action, lease)| match lease {
+        Some(lease) if ended.contains(&lease) => (key, Action::Skip),
+        _ => (key, action),
+    });
+    Ok(Some(actions.collect()))
+}
+
+async fn ended_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeSet<LeaseId>, Error> {
+    let if_ended = async |lease| match client.lease_info(lease, None).await {
+        Ok(info) => Ok(info.is_none().then_some(lease)),
+        // The lease exists, and has keys that this user may not read.
+        Err(error) if error.code() == Some(ErrorCode::Forbidden) => Ok(None),
+        Err(error) => Err(error),
+    };
+    let answers: Vec<_> = stream::iter(leases).map(if_ended).buffer_unordered(AT_ONCE).try_collect().await?;
+    Ok(answers.into_iter().flatten().collect())
 }
 
 /// A key that differs between the two revisions.

@@ -59,7 +59,11 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
         client.put(key, "new").await.unwrap();
     }
     let args = ["-e", &cluster.endpoint(0), "revert", "p/", "--to", &target];
-    assert!(muster_reading(&args, b"no\n").await.exits(1).out.contains("2 to create, 2 to change, 1 to delete"));
+    let preview = muster_reading(&args, b"no\n").await.exits(1).out;
+    assert!(
+        preview.contains("skip p/leased") && preview.contains("1 to create, 2 to change, 1 to delete"),
+        "{preview}"
+    );
 
     let mut command = Command::new(binaries::program("muster"));
     let mut revert =
