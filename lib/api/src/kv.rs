@@ -25,6 +25,25 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
+/// 256: longer than any registered media type with its parameters. It is stored with every value.
+const MAX_CONTENT_TYPE: usize = 256;
+
+/// A content type is too long, or a header cannot carry it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("Content-Type must be up to {MAX_CONTENT_TYPE} bytes of visible ASCII text")]
+pub struct InvalidContentType;
+
+/// Checks the content type of a value, for either keyspace.
+///
+/// # Errors
+/// When it has more than 256 bytes, or others than tabs and printable ASCII.
+pub fn checked_content_type(given: &[u8]) -> Result<String, InvalidContentType> {
+    match given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
+        true => Ok(String::from_utf8_lossy(given).into_owned()),
+        false => Err(InvalidContentType),
+    }
+}
+
 /// Answer to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

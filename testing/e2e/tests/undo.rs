@@ -130,6 +130,38 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_cannot_succeed_writes_nothing() {
+    let cluster = Plan::new(1).args(&["--max-value-size", "1KiB"]).start().await;
+    let url = cluster.endpoint(0);
+    let line = |key: &str, value: &str, rest: &str| format!("{{\"key\":\"p/{key}\",\"value\":\"{value}\"{rest}}}\n");
+    let valid: String = (0..200).map(|number| line(&number.to_string(), "AAAA", "")).collect();
+    let too_large = line("large", &"A".repeat(2_000), "");
+    let invalid_type = line("typed", "", r#","content_type":"é""#);
+    for flags in [&[][..], &["--ring"]] {
+        let import = [&["-e", &url, "import", "-"], flags].concat();
+        let export = [&["-e", &url, "export", "p/"], flags].concat();
+        for last in [&too_large, &invalid_type] {
+            let refused = muster_reading(&import, format!("{valid}{last}").as_bytes()).await.exits(1);
+            assert!(refused.err.contains("nothing was written"), "{refused:?}");
+            assert_eq!(muster(&export).await.exits(0).out.lines().count(), 2);
+        }
+
+        // The last line of a key counts, wherever its largest value is. A lease of etcd may outlast the longest TTL.
+        let lines = [
+            line("a", "AAAA", ""),
+            line("a", "BBBBBBBB", ""),
+            line("b", "AAAA", r#","expires_ms":9000000000000"#),
+            line("a", "CCCC", ""),
+        ];
+        for (count, expected) in [(3, "BBBBBBBB"), (4, "CCCC")] {
+            muster_reading(&import, lines[..count].concat().as_bytes()).await.exits(0);
+            let exported = muster(&export).await.exits(0).out;
+            assert!(exported.contains(&line("a", expected, "")) && exported.contains("p/b"), "{exported}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
     let cluster = Cluster::start_empty().await;
     let client = cluster.client();

@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use muster_client::api::Key;
 use muster_client::api::backup::MAX_FRAME;
 use muster_client::api::kv::Value;
-use muster_client::api::lease::MIN_TTL;
+use muster_client::api::lease::{MAX_TTL, MIN_TTL};
 use muster_client::api::users::Space;
 use serde::{Deserialize, Serialize};
 
@@ -56,13 +56,26 @@ pub(crate) struct Content {
     pub(crate) expires_ms: Option<u64>,
 }
 
+impl KeyLine {
+    /// The siblings, and then the latest content.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
+        self.siblings.iter().chain([&self.latest])
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.siblings.is_empty() && self.latest.has_expired()
+    }
+}
+
 impl Content {
     pub(crate) fn has_expired(&self) -> bool {
         self.expires_ms.is_some_and(|expires| expires <= expiry_in(Duration::ZERO))
     }
 
+    /// The time that is left, within the limits of a write. A lease of etcd's API may be longer.
     pub(crate) fn ttl(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.expires_ms?.saturating_sub(expiry_in(Duration::ZERO))).max(MIN_TTL))
+        let left = Duration::from_millis(self.expires_ms?.saturating_sub(expiry_in(Duration::ZERO)));
+        Some(left.clamp(MIN_TTL, MAX_TTL))
     }
 }
 

@@ -1,5 +1,7 @@
-//! `muster import FILE`: writes the keys of an export, or the ring of a backup. It reads the file twice, so it notices
-//! damage before its first write.
+//! `muster import FILE`: writes the keys of an export, or the ring of a backup. It checks the whole file before its first
+//! write.
+//!
+//! Only the nodes know how large a value may be. So the import writes the key with the largest value first.
 
 use std::fs::File;
 use std::io::{self, BufReader, Seek};
@@ -8,7 +10,7 @@ use std::path::Path;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Key;
 use muster_client::api::backup::{END, RingRecord, RingSibling, read_format, read_frame};
-use muster_client::api::kv::Value;
+use muster_client::api::kv::{Value, checked_content_type};
 use muster_client::api::quantity::Span;
 use muster_client::api::txn::Put;
 use muster_client::api::users::Space;
@@ -23,34 +25,44 @@ use crate::{backup, output};
 
 type Lines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 
-/// A file that was checked.
+/// A file whose keys can be read several times.
 struct Source {
+    file: File,
+    is_backup: bool,
+    keyspace: Space,
+}
+
+/// The keys of a file that was checked.
+struct Checked {
     keyspace: Space,
     keys: u64,
-    lines: Lines,
+    /// The line with the largest value.
+    largest: Option<KeyLine>,
+    /// All other lines, except those that `largest` would replace.
+    rest: Lines,
 }
 
 /// `to_ring` overrides the keyspace of the file.
 pub(super) async fn run(client: &Client, path: &Path, to_ring: bool) -> Result<(), Failure> {
     let refused = |error| Failure::of_file(path, &error).after("nothing was written");
-    let Source { keyspace, keys, lines } = open(path, to_ring).map_err(refused)?;
+    let Checked { keyspace, keys, largest, rest } = open(path, to_ring).and_then(Source::check).map_err(refused)?;
     let mut progress = Progress::of_keys("importing", Some(keys));
+    progress.advance(usize::from(largest.is_some()));
+    write(client, keyspace, largest.into_iter().map(Ok)).await?;
     let mut expired = 0;
-    let lines = lines.filter(|line| {
-        let has_expired = line.as_ref().is_ok_and(|line| line.siblings.is_empty() && line.latest.has_expired());
+    let lines = rest.filter(|line| {
+        let has_expired = line.as_ref().is_ok_and(KeyLine::has_expired);
         expired += usize::from(has_expired);
         progress.advance(1);
         !has_expired
     });
-    let (name, written) = match keyspace {
-        Space::Kv => ("/kv", write_to_kv(client, lines).await),
-        Space::Ring => ("the ring", write_to_ring(client, lines).await),
-    };
+    let written = write(client, keyspace, lines).await;
     drop(progress);
     written.map_err(|failure| failure.after("the import is incomplete, and can be repeated"))?;
     let imported = output::count((keys as usize).saturating_sub(expired), "key", "keys");
-    let rest = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
-    Ok(output::line(&format!("imported {imported} into {name}{rest}"))?)
+    let name = if keyspace == Space::Ring { "the ring" } else { "/kv" };
+    let remark = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
+    Ok(output::line(&format!("imported {imported} into {name}{remark}"))?)
 }
 
 fn open(path: &Path, to_ring: bool) -> io::Result<Source> {
@@ -60,13 +72,20 @@ fn open(path: &Path, to_ring: bool) -> io::Result<Source> {
     }
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
-    match (is_backup, to_ring) {
-        (false, _) => open_export(file, to_ring),
-        (true, true) => open_backup(file),
+    let keyspace = match (is_backup, to_ring) {
+        (false, false) => LineReader::new(BufReader::new(&file))?.keyspace.unwrap_or_default(),
+        (false, true) => Space::Ring,
         (true, false) => {
-            Err(io::Error::other("it is a backup; use `muster restore`, or add --ring to import only its ring"))
+            return Err(io::Error::other(
+                "it is a backup; use `muster restore`, or add --ring to import only its ring",
+            ));
         }
-    }
+        (true, true) => match backup::verify(&file)?.and_then(|summary| summary.ring_keys) {
+            Some(_) => Space::Ring,
+            None => return Err(io::Error::other("this backup lacks the ring, and only `muster restore` reads /kv")),
+        },
+    };
+    Ok(Source { file, is_backup, keyspace })
 }
 
 /// Copies a stream into a temporary file.
@@ -77,22 +96,59 @@ fn spool(stream: impl io::Read) -> io::Result<File> {
     file.rewind().map(|()| file)
 }
 
-fn open_export(mut file: File, to_ring: bool) -> io::Result<Source> {
-    let mut reader = LineReader::new(BufReader::new(Progress::of_bytes("verifying", None, &file)))?;
-    let keyspace = if to_ring { Space::Ring } else { reader.keyspace.unwrap_or_default() };
-    let mut keys = 0;
-    while let Some(line) = reader.next_key()? {
-        keys += 1;
-        check(&line, keyspace).map_err(|why| io::Error::other(format!("its key number {keys} is invalid: {why}")))?;
+impl Source {
+    fn check(self) -> io::Result<Checked> {
+        let mut progress = Progress::of_keys("checking", None);
+        let mut keys = 0;
+        let mut largest = None;
+        let mut largest_number = 0;
+        for line in self.lines()? {
+            let line = line?;
+            keys += 1;
+            progress.advance(1);
+            let invalid = |why| io::Error::other(format!("its key number {keys} is invalid: {why}"));
+            check_line(&line, self.keyspace).map_err(invalid)?;
+            if !line.has_expired() && size(&line) > largest.as_ref().map_or(0, size) {
+                largest = Some(line);
+                largest_number = keys;
+            }
+        }
+        let largest_key = largest.as_ref().map(|line| line.key.clone());
+        let rest = (1..).zip(self.lines()?).filter_map(move |(number, line)| match line {
+            Ok(line) if number <= largest_number && Some(&line.key) == largest_key.as_ref() => None,
+            line => Some(line),
+        });
+        Ok(Checked { keyspace: self.keyspace, keys, largest, rest: Box::new(rest) })
     }
-    drop(reader);
-    file.rewind()?;
-    let mut reader = LineReader::new(BufReader::new(file))?;
-    Ok(Source { keyspace, keys, lines: Box::new(std::iter::from_fn(move || reader.next_key().transpose())) })
+
+    /// Reads the keys from the start. An earlier result must not be used any more, because both share a file position.
+    fn lines(&self) -> io::Result<Lines> {
+        let mut file = BufReader::new(self.file.try_clone()?);
+        file.rewind()?;
+        if !self.is_backup {
+            let mut reader = LineReader::new(file)?;
+            return Ok(Box::new(std::iter::from_fn(move || reader.next_key().transpose())));
+        }
+        read_format(&mut file)?;
+        while read_frame(&mut file)? != END {}
+        let mut next = move || {
+            let record: Option<RingRecord> = postcard::from_bytes(&read_frame(&mut file)?).map_err(io::Error::other)?;
+            Ok(record.map(line_of))
+        };
+        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+    }
 }
 
-fn check(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Error>> {
+/// The bytes of the largest value of a key.
+fn size(line: &KeyLine) -> usize {
+    line.contents().filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
+}
+
+fn check_line(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Error>> {
     let key = Key::stored(&line.key)?;
+    for content_type in line.contents().filter_map(|content| content.content_type.as_ref()) {
+        checked_content_type(content_type.as_bytes())?;
+    }
     match keyspace {
         _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("it has no `value`".into()),
         Space::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
@@ -101,26 +157,22 @@ fn check(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Erro
     }
 }
 
-fn open_backup(mut file: File) -> io::Result<Source> {
-    let keys = backup::verify(&file)?.and_then(|summary| summary.ring_keys);
-    let keys =
-        keys.ok_or_else(|| io::Error::other("this backup lacks the ring, and only `muster restore` reads /kv"))?;
-    file.rewind()?;
-    let mut file = BufReader::new(file);
-    read_format(&mut file)?;
-    while read_frame(&mut file)? != END {}
-    let mut next = move || {
-        let record: Option<RingRecord> = postcard::from_bytes(&read_frame(&mut file)?).map_err(io::Error::other)?;
-        Ok(record.map(line_of))
-    };
-    Ok(Source { keyspace: Space::Ring, keys, lines: Box::new(std::iter::from_fn(move || next().transpose())) })
-}
-
 fn line_of(RingRecord { key, siblings }: RingRecord) -> KeyLine {
     let content =
         |RingSibling { value, content_type, expires_ms }| Content { value: value.map(Value), content_type, expires_ms };
     let mut siblings: Vec<Content> = siblings.into_iter().map(content).collect();
     KeyLine { key: key.into(), latest: siblings.pop().unwrap_or_default(), siblings }
+}
+
+async fn write(
+    client: &Client,
+    keyspace: Space,
+    lines: impl Iterator<Item = io::Result<KeyLine>>,
+) -> Result<(), Failure> {
+    match keyspace {
+        Space::Kv => write_to_kv(client, lines).await,
+        Space::Ring => write_to_ring(client, lines).await,
+    }
 }
 
 async fn write_to_kv(client: &Client, lines: impl Iterator<Item = io::Result<KeyLine>>) -> Result<(), Failure> {
@@ -140,7 +192,11 @@ async fn write_to_kv(client: &Client, lines: impl Iterator<Item = io::Result<Key
 }
 
 async fn write_to_ring(client: &Client, lines: impl Iterator<Item = io::Result<KeyLine>>) -> Result<(), Failure> {
-    let writes = stream::iter(lines).map(async |line| Ok(write_siblings(client, line?).await?));
+    let writes = stream::iter(lines).map(async |line| {
+        let line = line?;
+        let place = format!("it stopped at the key {:?}", line.key);
+        write_siblings(client, line).await.map_err(|error| Failure::from(error).after(&place))
+    });
     writes.buffer_unordered(AT_ONCE).try_collect().await
 }
 

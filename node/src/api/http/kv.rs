@@ -26,8 +26,6 @@ use crate::model::{
 };
 use crate::trace;
 
-/// 256: longer than any registered media type with its parameters. It is stored with every value.
-const MAX_CONTENT_TYPE: usize = 256;
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
@@ -191,12 +189,7 @@ pub(super) fn content_type(request: &HttpRequest) -> Result<Option<String>, ApiE
 }
 
 pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
-    match given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
-        true => Ok(String::from_utf8_lossy(given).into_owned()),
-        false => Err(ApiError::bad_request(format!(
-            "Content-Type must be up to {MAX_CONTENT_TYPE} bytes of visible ASCII text"
-        ))),
-    }
+    muster_api::kv::checked_content_type(given).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 /// Delete a key.
