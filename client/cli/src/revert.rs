@@ -26,7 +26,7 @@ use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// The preview before the question names this many keys.
-const PREVIEW: usize = 20;
+const SHOWN_KEYS: usize = 20;
 
 /// Bring the keys with a prefix back to an earlier state
 ///
@@ -85,9 +85,12 @@ impl Revert {
         }
         let heading = format!("from revision {present} back to revision {target}:");
         say(format, &heading, json!({ "from": present, "to": target }))?;
-        let total = self.preview(client, differences.clone(), format).await?;
-        if self.dry_run || total == 0 {
+        let Preview { total, skip } = self.preview(client, differences.clone(), format).await?;
+        if self.dry_run {
             return Ok(());
+        }
+        if skip == total {
+            return outcome(skip);
         }
         if !self.yes {
             confirm()?;
@@ -98,17 +101,10 @@ impl Revert {
         let reverted = total - skipped;
         let done = format!("reverted {}; --to {present} undoes that", output::count(reverted, "key", "keys"));
         say(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
-        match skipped {
-            0 => Ok(()),
-            _ => Err(Failure::new(
-                Status::ConditionNotMet,
-                output::count(skipped, "key was left alone", "keys were left alone"),
-            )),
-        }
+        outcome(skipped)
     }
 
-    /// Returns the number of keys that differ.
-    async fn preview(&self, client: &Client, mut differences: Differences, format: Format) -> Result<usize, Failure> {
+    async fn preview(&self, client: &Client, mut differences: Differences, format: Format) -> Result<Preview, Failure> {
         let mut progress = Progress::of_keys("comparing", None);
         let mut counts = [0; 4];
         let mut total = 0;
@@ -116,7 +112,7 @@ impl Revert {
             for (key, action) in actions {
                 counts[action as usize] += 1;
                 total += 1;
-                if self.dry_run || total <= PREVIEW {
+                if self.dry_run || total <= SHOWN_KEYS {
                     progress.erase();
                     let line = format!("  {} {}", action.verb(), output::escaped(key.as_bytes()));
                     say(format, &line, json!({ "key": key, "action": action.verb() }))?;
@@ -130,11 +126,11 @@ impl Revert {
         if skip > 0 {
             line += &format!(", {skip} to skip because a lease has ended");
         }
-        if total > PREVIEW && !self.dry_run {
+        if total > SHOWN_KEYS && !self.dry_run {
             line += "; --dry-run lists them all";
         }
         say(format, &line, json!({ "create": create, "change": change, "delete": delete, "skip": skip }))?;
-        Ok(total)
+        Ok(Preview { total, skip })
     }
 
     /// Returns the number of keys that it has left alone.
@@ -175,6 +171,24 @@ impl Revert {
                 return Ok(skipped);
             }
         }
+    }
+}
+
+/// The numbers of keys in a preview.
+struct Preview {
+    /// All keys that differ.
+    total: usize,
+    /// The keys whose lease has ended.
+    skip: usize,
+}
+
+fn outcome(skipped: usize) -> Result<(), Failure> {
+    match skipped {
+        0 => Ok(()),
+        _ => Err(Failure::new(
+            Status::ConditionNotMet,
+            output::count(skipped, "key was left alone", "keys were left alone"),
+        )),
     }
 }
 

@@ -36,7 +36,7 @@ pub struct InvalidContentType;
 /// Checks the content type of a value, for either keyspace.
 ///
 /// # Errors
-/// When it has more than 256 bytes, or others than tabs and printable ASCII.
+/// When it has more than 256 bytes, or a byte that is neither a tab nor printable ASCII.
 pub fn checked_content_type(given: &[u8]) -> Result<String, InvalidContentType> {
     match given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
         true => Ok(String::from_utf8_lossy(given).into_owned()),

@@ -79,6 +79,9 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
     let listed = muster(&["-e", &cluster.endpoint(0), "list", "-o", "plain"]).await.out;
     assert_eq!(listed, "p/changed\told\np/deleted\told\np/raced\tlater\np/same\told\nq\tnew\n");
     assert_eq!(client.get("p/deleted").await.unwrap().unwrap().content_type.unwrap(), "text/old");
+
+    let hopeless = muster(&["-e", &cluster.endpoint(0), "revert", "p/leased", "--to", &target]).await.exits(4);
+    assert!(!hopeless.err.contains("yes or no"), "{hopeless:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +133,7 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_cannot_succeed_writes_nothing() {
+async fn an_import_with_an_invalid_value_writes_nothing() {
     let cluster = Plan::new(1).args(&["--max-value-size", "1KiB"]).start().await;
     let url = cluster.endpoint(0);
     let line = |key: &str, value: &str, rest: &str| format!("{{\"key\":\"p/{key}\",\"value\":\"{value}\"{rest}}}\n");
@@ -146,7 +149,8 @@ async fn an_import_that_cannot_succeed_writes_nothing() {
             assert_eq!(muster(&export).await.exits(0).out.lines().count(), 2);
         }
 
-        // The last line of a key counts, wherever its largest value is. A lease of etcd may outlast the longest TTL.
+        // The early write of the largest value must not change which line wins.
+        // A lease of etcd may outlast the longest TTL.
         let lines = [
             line("a", "AAAA", ""),
             line("a", "BBBBBBBB", ""),

@@ -23,6 +23,8 @@ use crate::export::lines::{Content, KeyLine, LineReader};
 use crate::failure::Failure;
 use crate::{backup, output};
 
+const INCOMPLETE: &str = "the import is incomplete, and can be repeated";
+
 type Lines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 
 /// A file whose keys can be read several times.
@@ -38,7 +40,7 @@ struct Checked {
     keys: u64,
     /// The line with the largest value.
     largest: Option<KeyLine>,
-    /// All other lines, except those that `largest` would replace.
+    /// The lines, without `largest` and the earlier lines of its key.
     rest: Lines,
 }
 
@@ -48,7 +50,10 @@ pub(super) async fn run(client: &Client, path: &Path, to_ring: bool) -> Result<(
     let Checked { keyspace, keys, largest, rest } = open(path, to_ring).and_then(Source::check).map_err(refused)?;
     let mut progress = Progress::of_keys("importing", Some(keys));
     progress.advance(usize::from(largest.is_some()));
-    write(client, keyspace, largest.into_iter().map(Ok)).await?;
+    // Each sibling takes a write of its own, so a refused sibling may follow one that was written.
+    let has_siblings = largest.as_ref().is_some_and(|line| !line.siblings.is_empty());
+    let written = write(client, keyspace, largest.into_iter().map(Ok)).await;
+    written.map_err(|failure| if has_siblings { failure.after(INCOMPLETE) } else { failure })?;
     let mut expired = 0;
     let lines = rest.filter(|line| {
         let has_expired = line.as_ref().is_ok_and(KeyLine::has_expired);
@@ -58,7 +63,7 @@ pub(super) async fn run(client: &Client, path: &Path, to_ring: bool) -> Result<(
     });
     let written = write(client, keyspace, lines).await;
     drop(progress);
-    written.map_err(|failure| failure.after("the import is incomplete, and can be repeated"))?;
+    written.map_err(|failure| failure.after(INCOMPLETE))?;
     let imported = output::count((keys as usize).saturating_sub(expired), "key", "keys");
     let name = if keyspace == Space::Ring { "the ring" } else { "/kv" };
     let remark = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
@@ -108,7 +113,7 @@ impl Source {
             progress.advance(1);
             let invalid = |why| io::Error::other(format!("its key number {keys} is invalid: {why}"));
             check_line(&line, self.keyspace).map_err(invalid)?;
-            if !line.has_expired() && size(&line) > largest.as_ref().map_or(0, size) {
+            if size(&line) > largest.as_ref().map_or(0, size) {
                 largest = Some(line);
                 largest_number = keys;
             }
@@ -139,9 +144,10 @@ impl Source {
     }
 }
 
-/// The bytes of the largest value of a key.
+/// The bytes of the largest value that an import writes for a key.
 fn size(line: &KeyLine) -> usize {
-    line.contents().filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
+    let written = line.contents().filter(|content| !content.has_expired());
+    written.filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
 }
 
 fn check_line(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Error>> {
