@@ -26,6 +26,8 @@ pub(crate) struct KeyWrite {
 pub(crate) enum Skipped {
     ConditionFailed,
     LeaseEnded,
+    /// The user may not write all keys of the lease.
+    LeaseForbidden,
 }
 
 /// Writes that are not sent yet.
@@ -48,14 +50,15 @@ impl Batch {
 
     /// Sends the writes in order, and returns the keys that were skipped.
     pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, Skipped)>, Failure> {
-        use ErrorCode::{BadRequest, Conflict, NotFound, TooLarge};
+        use ErrorCode::{BadRequest, Conflict, Forbidden, NotFound, TooLarge};
         let writes = std::mem::take(self).writes;
         let mut skipped = Vec::new();
         let mut parts = vec![&writes[..]];
         while let Some(part @ [first, ..]) = parts.pop() {
             match send_together(client, part).await {
                 Ok(true) => {}
-                Ok(false) | Err(Error::Refused { code: BadRequest | Conflict | NotFound | TooLarge, .. })
+                Ok(false)
+                | Err(Error::Refused { code: BadRequest | Conflict | Forbidden | NotFound | TooLarge, .. })
                     if part.len() > 1 =>
                 {
                     let (front, back) = part.split_at(part.len() / 2);
@@ -64,6 +67,9 @@ impl Batch {
                 Ok(false) => skipped.push((first.key.clone(), Skipped::ConditionFailed)),
                 Err(Error::Refused { code: Conflict | NotFound, .. }) if first.has_lease() => {
                     skipped.push((first.key.clone(), Skipped::LeaseEnded));
+                }
+                Err(Error::Refused { code: Forbidden, .. }) if first.has_lease() => {
+                    skipped.push((first.key.clone(), Skipped::LeaseForbidden));
                 }
                 Err(error) => return Err(Failure::from(error).after(&format!("it stopped at the key {:?}", first.key))),
             }

@@ -85,7 +85,7 @@ impl Revert {
         }
         let heading = format!("from revision {present} back to revision {target}:");
         say(format, &heading, json!({ "from": present, "to": target }))?;
-        let Preview { total, skip } = self.preview(client, differences.clone(), format).await?;
+        let Preview { total, skip, leased } = self.preview(client, differences.clone(), format).await?;
         if self.dry_run {
             return Ok(());
         }
@@ -99,7 +99,10 @@ impl Revert {
         let skipped = skipped
             .map_err(|failure| failure.after(&format!("the revert is incomplete: repeat it with --to {target}")))?;
         let reverted = total - skipped;
-        let done = format!("reverted {}; --to {present} undoes that", output::count(reverted, "key", "keys"));
+        let mut done = format!("reverted {}; --to {present} undoes that", output::count(reverted, "key", "keys"));
+        if leased > 0 {
+            done += ", except for keys whose TTL or lease has ended";
+        }
         say(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
         outcome(skipped)
     }
@@ -108,10 +111,12 @@ impl Revert {
         let mut progress = Progress::of_keys("comparing", None);
         let mut counts = [0; 4];
         let mut total = 0;
-        while let Some(actions) = next_actions(client, &mut differences).await? {
-            for (key, action) in actions {
+        let mut leased = 0;
+        while let Some(steps) = next_steps(client, &mut differences).await? {
+            for Step { key, action, is_leased_now, .. } in steps {
                 counts[action as usize] += 1;
                 total += 1;
+                leased += usize::from(is_leased_now && action != Action::Skip);
                 if self.dry_run || total <= SHOWN_KEYS {
                     progress.erase();
                     let line = format!("  {} {}", action.verb(), output::escaped(key.as_bytes()));
@@ -124,13 +129,19 @@ impl Revert {
         let [create, change, delete, skip] = counts;
         let mut line = format!("{create} to create, {change} to change, {delete} to delete");
         if skip > 0 {
-            line += &format!(", {skip} to skip because a lease has ended");
+            line += &format!(", {skip} to skip because a lease has ended or is not yours");
         }
         if total > SHOWN_KEYS && !self.dry_run {
             line += "; --dry-run lists them all";
         }
-        say(format, &line, json!({ "create": create, "change": change, "delete": delete, "skip": skip }))?;
-        Ok(Preview { total, skip })
+        if leased > 0 {
+            let keys = output::count(leased, "key has", "keys have");
+            line +=
+                &format!("\n{keys} a TTL or a lease now. A revert ends a TTL, and a second revert cannot undo that.");
+        }
+        let counts = json!({ "create": create, "change": change, "delete": delete, "skip": skip, "leased": leased });
+        say(format, &line, counts)?;
+        Ok(Preview { total, skip, leased })
     }
 
     /// Returns the number of keys that it has left alone.
@@ -161,6 +172,7 @@ impl Revert {
                 let why = match why {
                     Skipped::ConditionFailed => "it has changed after the preview",
                     Skipped::LeaseEnded => "its lease has ended",
+                    Skipped::LeaseForbidden => "its lease has keys that you may not write",
                 };
                 progress.erase();
                 let line = format!("left {} alone: {why}", output::escaped(key.as_bytes()));
@@ -178,8 +190,10 @@ impl Revert {
 struct Preview {
     /// All keys that differ.
     total: usize,
-    /// The keys whose lease has ended.
+    /// The keys whose old lease the revert cannot use.
     skip: usize,
+    /// The other keys that have a TTL or a lease now.
+    leased: usize,
 }
 
 fn outcome(skipped: usize) -> Result<(), Failure> {
@@ -209,12 +223,12 @@ fn confirm() -> Result<(), Failure> {
 }
 
 /// What a revert does to a key.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
     Create,
     Change,
     Delete,
-    /// The old value had a lease, which has ended.
+    /// The old value had a lease that the revert cannot use.
     Skip,
 }
 
@@ -229,38 +243,46 @@ impl Action {
     }
 }
 
-/// The actions for the next page of differences, or `None` after the last one.
-async fn next_actions(client: &Client, differences: &mut Differences) -> Result<Option<Vec<(Key, Action)>>, Error> {
-    let mut page = Vec::new();
-    while page.len() < MAX_PAGE
+/// The plan for one key.
+struct Step {
+    key: Key,
+    action: Action,
+    old_lease: Option<LeaseId>,
+    is_leased_now: bool,
+}
+
+/// The steps for the next page of differences, or `None` after the last one.
+async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Option<Vec<Step>>, Error> {
+    let mut steps = Vec::new();
+    while steps.len() < MAX_PAGE
         && let Some(Difference { key, old, present }) = differences.next().await?
     {
-        let action = match (&old, present) {
+        let action = match (&old, &present) {
             (Some(_), None) => Action::Create,
             (Some(_), Some(_)) => Action::Change,
             (None, _) => Action::Delete,
         };
-        page.push((key, action, old.and_then(|old| old.lease)));
+        let old_lease = old.and_then(|old| old.lease);
+        let is_leased_now = present.is_some_and(|present| present.lease.is_some());
+        steps.push(Step { key, action, old_lease, is_leased_now });
     }
-    if page.is_empty() {
-        return Ok(None);
+    let unusable = unusable_leases(client, steps.iter().filter_map(|step| step.old_lease).collect()).await?;
+    for step in &mut steps {
+        if step.old_lease.is_some_and(|lease| unusable.contains(&lease)) {
+            step.action = Action::Skip;
+        }
     }
-    let ended = ended_leases(client, page.iter().filter_map(|(.., lease)| *lease).collect()).await?;
-    let actions = page.into_iter().map(|(key, action, lease)| match lease {
-        Some(lease) if ended.contains(&lease) => (key, Action::Skip),
-        _ => (key, action),
-    });
-    Ok(Some(actions.collect()))
+    Ok(Some(steps).filter(|steps| !steps.is_empty()))
 }
 
-async fn ended_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeSet<LeaseId>, Error> {
-    let if_ended = async |lease| match client.lease_info(lease, None).await {
-        Ok(info) => Ok(info.is_none().then_some(lease)),
-        // The lease exists, and has keys that this user may not read.
-        Err(error) if error.code() == Some(ErrorCode::Forbidden) => Ok(None),
+/// The leases that have ended, or that have keys outside this user's permissions.
+async fn unusable_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeSet<LeaseId>, Error> {
+    let if_unusable = async |lease| match client.lease_info(lease, None).await {
+        Ok(Some(_)) => Ok(None),
+        Ok(None) | Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some(lease)),
         Err(error) => Err(error),
     };
-    let answers: Vec<_> = stream::iter(leases).map(if_ended).buffer_unordered(AT_ONCE).try_collect().await?;
+    let answers: Vec<_> = stream::iter(leases).map(if_unusable).buffer_unordered(AT_ONCE).try_collect().await?;
     Ok(answers.into_iter().flatten().collect())
 }
 
