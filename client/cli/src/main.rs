@@ -198,7 +198,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Verify(verify) => verify.run(output),
         Command::Restore(restore) => restore.run(),
         Command::Export(export) => export.run(&client()?).await,
-        Command::Import(import) => import.run(&connect).await,
+        Command::Import(import) => import.run(&connect, output).await,
         Command::Secret(secret) => secret.run(connect).await,
         Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,

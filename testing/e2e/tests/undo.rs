@@ -140,10 +140,11 @@ async fn an_import_with_an_invalid_value_writes_nothing() {
     let valid: String = (0..200).map(|number| line(&number.to_string(), "AAAA", "")).collect();
     let too_large = line("large", &"A".repeat(2_000), "");
     let invalid_type = line("typed", "", r#","content_type":"é""#);
+    let unknown_field = line("misspelled", "", r#","content-type":"a/b""#);
     for flags in [&[][..], &["--ring"]] {
         let import = [&["-e", &url, "import", "-"], flags].concat();
         let export = [&["-e", &url, "export", "p/"], flags].concat();
-        for last in [&too_large, &invalid_type] {
+        for last in [&too_large, &invalid_type, &unknown_field] {
             let refused = muster_reading(&import, format!("{valid}{last}").as_bytes()).await.exits(1);
             assert!(refused.err.contains("nothing was written"), "{refused:?}");
             assert_eq!(muster(&export).await.exits(0).out.lines().count(), 2);
@@ -162,6 +163,52 @@ async fn an_import_with_an_invalid_value_writes_nothing() {
             let exported = muster(&export).await.exits(0).out;
             assert!(exported.contains(&line("a", expected, "")) && exported.contains("p/b"), "{exported}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_line_of_a_key_wins_an_import() {
+    let cluster = Cluster::start_empty().await;
+    let url = cluster.endpoint(0);
+    let line = |number, value| format!("{{\"key\":\"p/{number}\",\"value\":\"{value}\"}}\n");
+    let file: String = (0..200).flat_map(|number| [line(number, "old1"), line(number, "new1")]).collect();
+    for flags in [&[][..], &["--ring"]] {
+        muster_reading(&[&["-e", &url, "import", "-"], flags].concat(), file.as_bytes()).await.exits(0);
+        let exported = muster(&[&["-e", &url, "export", "p/"], flags].concat()).await.exits(0).out;
+        assert_eq!((exported.matches("new1").count(), exported.matches("old1").count()), (200, 0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_warns_before_it_ends_a_ttl() {
+    let cluster = Cluster::start_empty().await;
+    let client = cluster.client();
+    let target = client.put("p/a", "old").await.unwrap().revision.to_string();
+    client.put("p/a", "new").ttl(Duration::from_secs(600)).await.unwrap();
+    let said = muster(&["-e", &cluster.endpoint(0), "revert", "p/", "--yes", "--to", &target]).await.exits(0).out;
+    assert!(said.contains("1 key has a TTL or a lease now") && said.contains("undoes that, except"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revert_goes_on_after_a_lease_of_another_user() {
+    let cluster = Cluster::start_empty().await;
+    let client = cluster.client();
+    let url = cluster.endpoint(0);
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    client.put("p/own", "old").await.unwrap();
+    for key in ["p/shared", "other"] {
+        client.put(key, "old").lease(lease).await.unwrap();
+    }
+    let target = (client.delete_prefix("p/").await.unwrap().revision - 1).to_string();
+    muster_reading(&["-e", &url, "user", "add", "root"], b"password\n").await.exits(0);
+    for command in ["user add shop", "role add p", "role allow p readwrite --prefix p/", "user grant shop p"] {
+        let as_root = ["-e", &url, "--user", "root:password"].into_iter();
+        muster_reading(&as_root.chain(command.split(' ')).collect::<Vec<_>>(), b"password\n").await.exits(0);
+    }
+    let revert = ["-e", &url, "--user", "shop:password", "revert", "p/", "--yes", "--to", &target];
+    let said = muster(&revert).await.exits(4).out;
+    for part in ["skip p/shared", "p/shared alone: its lease has keys", "reverted 1 key"] {
+        assert!(said.contains(part), "{said}");
     }
 }
 

@@ -36,6 +36,7 @@ struct LastLine {
 
 /// A key with its content.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct KeyLine {
     pub(crate) key: Key,
     #[serde(flatten)]
@@ -46,6 +47,7 @@ pub(crate) struct KeyLine {
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Content {
     /// `None`: a delete, which is concurrent with a value.
     pub(crate) value: Option<Value>,
@@ -146,7 +148,6 @@ impl<R: BufRead> LineReader<R> {
     pub(crate) fn next_key(&mut self) -> io::Result<Option<KeyLine>> {
         let parsed = serde_json::from_slice(&self.line);
         if parsed.is_err()
-            && self.keyspace.is_some()
             && let Ok(last) = serde_json::from_slice(&self.line)
         {
             return self.finish(&last).map(|()| None);
@@ -160,6 +161,9 @@ impl<R: BufRead> LineReader<R> {
     }
 
     fn finish(&mut self, last: &LastLine) -> io::Result<()> {
+        if self.keyspace.is_none() {
+            return Err(io::Error::other("its first line is missing; if you have edited it, remove its last line too"));
+        }
         if *last != (LastLine { keys: self.number - 2, crc32: self.sum.clone().finalize() }) {
             return Err(io::Error::other(
                 "its checksum is wrong; if you have edited it, remove its first and last lines",

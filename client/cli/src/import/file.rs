@@ -3,11 +3,13 @@
 //!
 //! Only the nodes know how large a value may be. So the import writes the key with the largest value first.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Seek};
 use std::path::Path;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
 use muster_client::api::Key;
 use muster_client::api::backup::{END, RingRecord, RingSibling, read_format, read_frame};
 use muster_client::api::kv::{Value, checked_content_type};
@@ -16,12 +18,14 @@ use muster_client::api::txn::Put;
 use muster_client::api::users::Space;
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
+use serde_json::json;
 
+use crate::backup;
 use crate::batch::{Batch, KeyWrite};
 use crate::export::AT_ONCE;
 use crate::export::lines::{Content, KeyLine, LineReader};
 use crate::failure::Failure;
-use crate::{backup, output};
+use crate::output::{self, Format};
 
 const INCOMPLETE: &str = "the import is incomplete, and can be repeated";
 
@@ -45,7 +49,7 @@ struct Checked {
 }
 
 /// `to_ring` overrides the keyspace of the file.
-pub(super) async fn run(client: &Client, path: &Path, to_ring: bool) -> Result<(), Failure> {
+pub(super) async fn run(client: &Client, path: &Path, to_ring: bool, format: Format) -> Result<(), Failure> {
     let refused = |error| Failure::of_file(path, &error).after("nothing was written");
     let Checked { keyspace, keys, largest, rest } = open(path, to_ring).and_then(Source::check).map_err(refused)?;
     let mut progress = Progress::of_keys("importing", Some(keys));
@@ -64,7 +68,11 @@ pub(super) async fn run(client: &Client, path: &Path, to_ring: bool) -> Result<(
     let written = write(client, keyspace, lines).await;
     drop(progress);
     written.map_err(|failure| failure.after(INCOMPLETE))?;
-    let imported = output::count((keys as usize).saturating_sub(expired), "key", "keys");
+    let imported = (keys as usize).saturating_sub(expired);
+    if format == Format::Json {
+        return Ok(output::json(&json!({ "imported": imported, "expired": expired, "keyspace": keyspace }))?);
+    }
+    let imported = output::count(imported, "key", "keys");
     let name = if keyspace == Space::Ring { "the ring" } else { "/kv" };
     let remark = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
     Ok(output::line(&format!("imported {imported} into {name}{remark}"))?)
@@ -197,13 +205,28 @@ async fn write_to_kv(client: &Client, lines: impl Iterator<Item = io::Result<Key
     Ok(())
 }
 
+/// Writes several keys at once, but the lines of one key in their order.
 async fn write_to_ring(client: &Client, lines: impl Iterator<Item = io::Result<KeyLine>>) -> Result<(), Failure> {
-    let writes = stream::iter(lines).map(async |line| {
+    let mut writes = FuturesUnordered::new();
+    let mut keys_in_flight = BTreeSet::new();
+    for line in lines {
         let line = line?;
-        let place = format!("it stopped at the key {:?}", line.key);
-        write_siblings(client, line).await.map_err(|error| Failure::from(error).after(&place))
-    });
-    writes.buffer_unordered(AT_ONCE).try_collect().await
+        while (writes.len() == AT_ONCE || keys_in_flight.contains(&line.key))
+            && let Some(written) = writes.try_next().await?
+        {
+            keys_in_flight.remove(&written);
+        }
+        let key = line.key.clone();
+        keys_in_flight.insert(key.clone());
+        writes.push(async move {
+            match write_siblings(client, line).await {
+                Ok(()) => Ok(key),
+                Err(error) => Err(Failure::from(error).after(&format!("it stopped at the key {key:?}"))),
+            }
+        });
+    }
+    while writes.try_next().await?.is_some() {}
+    Ok(())
 }
 
 /// The oldest sibling replaces all values of the key, and the others replace none. So an import can be repeated.

@@ -33,7 +33,7 @@ use writes::{WriteKind, Writes};
 use crate::child::Signals;
 use crate::connect::{self, Connect};
 use crate::failure::{Failure, Status};
-use crate::output;
+use crate::output::{self, Format};
 
 /// As a key and as the end of a range, it means all keys.
 const ALL: Bytes = Bytes::from_static(&[0]);
@@ -112,9 +112,9 @@ struct Fingerprint {
 }
 
 impl Import {
-    pub(crate) async fn run(self, connect: &Connect) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         if let Some(path) = &self.file {
-            return file::run(&connect.client()?, path, self.ring).await;
+            return file::run(&connect.client()?, path, self.ring, format).await;
         }
         let login = self.etcd_user.as_deref().map(|user| connect::login(user, "ETCDCTL_PASSWORD")).transpose()?;
         let identity = connect::identity(&self.etcd_cert, &self.etcd_key)?;
