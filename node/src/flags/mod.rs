@@ -68,6 +68,7 @@ pub struct Flags {
 
     /// Let the web pages of these origins use the API, such as https://app.example.com. None by default, because such a
     /// page can do everything that its visitor can.
+    #[allow(rustdoc::bare_urls, reason = "the comment is a help text")]
     #[arg(long, env = "MUSTER_ALLOWED_ORIGINS", value_name = "ORIGIN", value_delimiter = ',',
           value_parser = muster_listener::origin)]
     pub allowed_origins: Vec<String>,
