@@ -5,4 +5,4 @@ resources:
   - cronjob.yaml
 images:
   - name: muster/node
-    newTag: 3.7.0
+    newTag: 3.8.0
