@@ -222,7 +222,7 @@ fn confirm() -> Result<(), Failure> {
     Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
 }
 
-/// What a revert does to a key.
+/// The action that a revert takes for a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
     Create,

@@ -134,7 +134,7 @@ impl Source {
         Ok(Checked { keyspace: self.keyspace, keys, largest, rest: Box::new(rest) })
     }
 
-    /// Reads the keys from the start. An earlier result must not be used any more, because both share a file position.
+    /// Reads the keys from the start. All iterators share one file position, so only the newest may be used.
     fn lines(&self) -> io::Result<Lines> {
         let mut file = BufReader::new(self.file.try_clone()?);
         file.rewind()?;
