@@ -6,6 +6,7 @@
 //! version 2   release 3.6: values of the ring can expire, and contexts can name single versions
 //! version 3   release 3.7: data dirs and snapshots have large values in a value log
 //! version 4   release 3.8: the log has times of day, and nodes send the ring to backups
+//! version 5   release 4.0: the setting `min_voters`, and peers that report their health
 //! ```
 //!
 //! - The version is replicated, and never falls.

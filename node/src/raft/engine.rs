@@ -66,7 +66,7 @@ pub(super) fn config(options: &Options) -> Result<Config, StartError> {
         election_timeout_min: vote_timeout.saturating_sub(1),
         election_timeout_max: vote_timeout,
         enable_elect: false,
-        // openraft's ticks would wake every node five times per heartbeat. `send_heartbeats` replaces them.
+        // `send_heartbeats` replaces openraft's timer, because it sends fewer heartbeats while all followers answer.
         enable_tick: false,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again, because its disk may be an old copy.

@@ -2,13 +2,13 @@
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::types::{Batch, Payload, TypeConfig};
-use super::wire::{AdminCall, Answer, Call, DiskReport, FollowerState, PeerRecord, Refusal};
+use super::wire::{AdminCall, Answer, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal};
 use super::{rollback, snapshot_stream};
 use crate::fuzz::same_again;
 use crate::model::{Operation, Write};
@@ -22,7 +22,7 @@ pub(crate) fn frames(bytes: &[u8]) {
     read::<Call>(bytes);
     read::<Answer>(bytes);
     read::<AppendEntriesRequest<TypeConfig>>(bytes);
-    read::<AppendEntriesResponse<TypeConfig>>(bytes);
+    read::<AppendResponse>(bytes);
     read::<SnapshotResponse<TypeConfig>>(bytes);
     snapshot_stream::take_any(bytes);
 }

@@ -4,7 +4,7 @@
 //! more request and answer for each write and follower, on the threads that the next write needs.
 //!
 //! Only the follower's own copy of the data waits for the update. The leader sends the commit index at once with its
-//! answer to a forwarded write (`proposer.rs`), and for a linearizable read (`majority.rs`).
+//! answer to a forwarded write (`proposer.rs`), and for a linearizable read (`read_index.rs`).
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Passes the leader's requests to the engine, without the entries that do not fit on the disk.
 //!
-//! # Workaround for openraft 0.10.0-alpha.37
+//! # Workaround for openraft 0.10.2
 //!
 //! A follower cannot refuse entries for want of space. `RaftCore` accepts them, and then processes nothing else until
 //! the log storage has written them: no votes, no heartbeats, no reads of its state. On a full disk, that is until
@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use postcard::ser_flavors::Size;
 
 use super::types::{Raft, TypeConfig};
+use super::wire::AppendResponse;
 use crate::storage::log::Log;
 
 /// The answer is delayed by this, because the leader sends the entries again at once. Well below the time that it waits
@@ -44,7 +45,7 @@ impl Intake {
     pub(crate) async fn append(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    ) -> Result<AppendResponse, RaftError<TypeConfig>> {
         let sent = request.entries.len();
         if self.is_full() && !self.fits(&request) {
             let last = self.log.bounds().last.map(|last| last.index);
@@ -52,12 +53,15 @@ impl Intake {
         }
         let is_whole = request.entries.len() == sent;
         let reached = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let answer = self.raft.append_entries(request).await?;
-        if is_whole || !answer.is_success() {
-            return Ok(answer);
-        }
-        tokio::time::sleep(PAUSE).await;
-        Ok(AppendEntriesResponse::PartialSuccess(reached))
+        Ok(match self.raft.append_entries(request).await? {
+            Ok(_) if is_whole => AppendResponse::Success,
+            Ok(_) => {
+                tokio::time::sleep(PAUSE).await;
+                AppendResponse::PartialSuccess(reached)
+            }
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        })
     }
 
     fn fits(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
@@ -90,8 +94,8 @@ mod tests {
             let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries };
             timeout(DEADLINE, intake.append(request)).await.expect("an answer").unwrap()
         };
-        assert_eq!(says(2, vec![entry]).await, AppendEntriesResponse::PartialSuccess(None));
-        assert_eq!(says(3, Vec::new()).await, AppendEntriesResponse::Success);
+        assert_eq!(says(2, vec![entry]).await, AppendResponse::PartialSuccess(None));
+        assert_eq!(says(3, Vec::new()).await, AppendResponse::Success);
         this.shutdown().await;
     }
 }

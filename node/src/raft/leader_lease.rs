@@ -4,33 +4,36 @@
 //! A voter that has just granted its vote gives that candidate time in the same way. Otherwise it would depose the winner
 //! before the first heartbeat arrives.
 //!
-//! # Workaround for openraft 0.10.0-alpha.37
+//! # Workaround for openraft 0.10.2
 //!
-//! openraft has such a lease, but gives a vote request up before one lease has passed. A voter syncs twice before it
-//! answers, so slow disks could elect no leader. We know of no upstream issue. A separate timeout for vote requests would
-//! make most of this file unnecessary.
+//! openraft has such a lease, but its length is fixed, and only a leadership transfer ends it early. Ours grows with
+//! slow disks and distance, and ends at once when the leader's process is dead. We know of no upstream issue. A call
+//! that ends the lease would make the invented transfer request below unnecessary.
 //!
-//! So the engine gets a long lease (`engine.rs`), and this file ends it when the real one is over.
+//! So openraft gets a long lease (`engine.rs`), and this file ends it when the real one is over. Without that, a
+//! failover takes five seconds, and `testing/sim/tests/lost_majority.rs` fails.
 
 use openraft::Instant as _;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
 use super::tally::Round;
 use super::types::{NodeId, TypeConfig};
 use super::view::ClusterView;
+use super::wire::VoteRequest;
 
 /// Answers a candidate.
 pub(super) async fn handle_vote(
     view: &ClusterView,
     round: Round,
-    request: VoteRequest<TypeConfig>,
+    request: VoteRequest,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-    let vote = request.vote;
-    // The lease does not hold against a successor that the leader has named.
-    if !request.leadership_transfer
-        && let Lease::Holds { refusal } = end_if_over(view, round, vote.leader_id.voted_for).await?
-    {
+    let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+    let mut request = openraft::raft::VoteRequest::new(vote, last_log_id);
+    if leadership_transfer {
+        // The lease does not hold against a successor that the leader has named. openraft wants to know that leader.
+        request.leadership_transfer_from = Some(view.raft.with_raft_state(|state| *state.vote_ref()).await?);
+    } else if let Lease::Holds { refusal } = end_if_over(view, round, vote.leader_id.voted_for).await? {
         return Ok(refusal);
     }
     if round == Round::PreVote {

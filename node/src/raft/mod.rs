@@ -29,7 +29,6 @@ mod leader_lease;
 mod leadership;
 mod leases;
 mod log_store;
-mod majority;
 pub mod membership;
 mod network;
 pub mod offline;
@@ -234,7 +233,7 @@ impl Replication {
         };
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
-        let reads = ReadIndex::start(view.clone(), peers.clone(), calls.clone(), log_store.clone());
+        let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
         let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
         let leases = Leases {
             view: view.clone(),

@@ -9,8 +9,8 @@ use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use tokio::time::Instant;
 
@@ -124,7 +124,7 @@ impl NetStreamAppend<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -139,7 +139,7 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(Round::Vote, Call::Vote(request), option.soft_ttl()).await
+        self.vote_call(Round::Vote, Call::Vote(request.into()), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -149,7 +149,7 @@ impl NetVote<TypeConfig> for Connection {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // A pre-vote needs no sync, and a late answer would say nothing about the voter's lease now.
         let timeout = self.network.round_trips.timeout(self.network.election_timeout);
-        self.vote_call(Round::PreVote, Call::PreVote(request), timeout).await
+        self.vote_call(Round::PreVote, Call::PreVote(request.into()), timeout).await
     }
 }
 

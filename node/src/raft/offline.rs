@@ -109,7 +109,7 @@ pub fn look(storage: &Storage) -> io::Result<DiskContents> {
     let vote = storage.log().vote().map(|vote| postcard::from_bytes::<Vote>(&vote).map_err(invalid)).transpose()?;
     Ok(DiskContents {
         voters: membership.voter_ids().map(name).collect(),
-        learners: membership.learner_ids().map(name).collect(),
+        learners: membership.non_write_voter_ids().map(name).collect(),
         term: vote.map_or(0, |vote| vote.leader_id.term),
         last: bounds.last.max(progress.applied),
         committed: storage.log().committed().max(progress.applied),

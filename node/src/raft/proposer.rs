@@ -382,7 +382,7 @@ async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Ref
 }
 
 /// Passes the leader's commit to the engine, as a heartbeat. The replication stream brings the same commit later (see
-/// `held.rs`), so this only saves time.
+/// `held.rs`), so this only saves a millisecond for each write through a follower (`testing/sim/tests/distance.rs`).
 fn announce(view: &ClusterView, Commit { entry, vote }: Commit) {
     let own_vote = view.raft.server_metrics().borrow_watched().vote;
     let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();

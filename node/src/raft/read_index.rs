@@ -7,22 +7,22 @@
 //! With up to three voters, a follower's read needs no round. Its request carries its term. If that is the leader's term,
 //! the two are a majority that knew no later leader when the read began.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use openraft::ReadPolicy;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use super::log_store::LogStore;
-use super::majority::{Leader, Majority};
 use super::rounds::{Question, Rounds, question};
-use super::types::NodeId;
+use super::types::{NodeId, Raft};
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, FollowerState, Refusal};
-use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
 use crate::storage::state::Progress;
 use crate::uptime::Uptime;
@@ -60,11 +60,11 @@ struct FreshnessProof {
 }
 
 impl ReadIndex {
-    pub(super) fn start(view: Arc<ClusterView>, peers: Peers, calls: Calls, log: LogStore) -> Self {
+    pub(super) fn start(view: Arc<ClusterView>, calls: Calls, log: LogStore) -> Self {
         let (point, points) = question();
         let (here, asked_here) = question();
         let this = Self { point, here: here.clone(), proof: Arc::default() };
-        tokio::spawn(confirm(Majority::new(NodeId(view.me()), view.raft.clone(), peers), asked_here));
+        tokio::spawn(confirm(view.raft.clone(), asked_here));
         tokio::spawn(find(view, calls, log, here, points));
         this
     }
@@ -87,8 +87,7 @@ impl ReadIndex {
         follower: Option<FollowerState>,
     ) -> Result<u64, Refusal> {
         if let Some(follower) = follower
-            && let Ok(leader) = timeout(ROUND, Leader::of(NodeId(view.me()), &view.raft)).await
-            && let Some(index) = leader?.confirmed_by(NodeId(from), follower.term)
+            && let Ok(Some(index)) = timeout(ROUND, confirmed_by(view, NodeId(from), follower.term)).await
         {
             if follower.applied < index {
                 // The readers will wait for the commit index. This starts a round, which sends it at once.
@@ -160,11 +159,35 @@ impl ReadIndex {
     }
 }
 
-/// Has a majority confirm that this node leads.
-async fn confirm(mut majority: Majority, mut rounds: Rounds<u64>) {
+/// Confirms this node's leadership with a quorum, once for all requests that wait.
+async fn confirm(raft: Raft, mut rounds: Rounds<u64>) {
     while let Some(round) = rounds.next().await {
-        round.end(&timeout(ROUND, majority.confirm()).await.unwrap_or(Err(Refusal::NoMajority)));
+        let index = match timeout(ROUND, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
+            Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
+            Ok(Err(error)) => match error.forward_to_leader() {
+                Some(forward) => Err(Refusal::NotLeader(forward.leader_id.map(Uuid::from))),
+                None => Err(Refusal::NoMajority),
+            },
+            Err(_) => Err(Refusal::NoMajority),
+        };
+        round.end(&index);
     }
+}
+
+/// Returns the read index if this node leads in `term`, and forms a quorum with a follower that was in that term.
+async fn confirmed_by(view: &ClusterView, follower: NodeId, term: u64) -> Option<u64> {
+    let me = NodeId(view.me());
+    let pair = BTreeSet::from([me, follower]);
+    let confirmed = view.raft.with_raft_state(move |state| {
+        let vote = state.vote_ref();
+        let leads = vote.committed && vote.leader_id.voted_for == me && vote.leader_id.term == term;
+        // Until a leader has committed an entry of its own term, it may not know all that earlier leaders committed.
+        let committed = state.local_committed().filter(|last| last.leader_id.term == term)?;
+        let electorates = state.membership_state.effective().get_joint_config();
+        let is_quorum = electorates.iter().all(|voters| voters.intersection(&pair).count() * 2 > voters.len());
+        if leads && is_quorum { Some(committed.index) } else { None }
+    });
+    confirmed.await.ok().flatten()
 }
 
 /// Asks the leader for a read index, once for all readers that wait.

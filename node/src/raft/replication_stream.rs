@@ -5,14 +5,6 @@
 //! half counts the requests in it. So a late answer to an earlier session is recognised and dropped. A request without
 //! entries is held for a moment, to travel with the next entries ([`Held`]). There is no task between openraft and the
 //! socket, because each change of threads adds to the latency of a write.
-//!
-//! # Workaround for openraft 0.10.0-alpha.37
-//!
-//! openraft gives a heartbeat up after `heartbeat_interval`. If responses take longer than that, none ever counts, and
-//! a leader that all followers hear believes that it has lost its majority.
-//! <https://github.com/databendlabs/openraft/issues/1853> discusses this time-out. So a response to an earlier
-//! heartbeat is taken for one to the present heartbeat (see `Session::answered`). A time-out of its own for heartbeats
-//! would make this unnecessary.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,11 +16,9 @@ use futures_util::future::{FutureExt, MaybeDone, maybe_done};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::task::JoinError;
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::compaction::Begin;
 use super::held::Held;
@@ -36,10 +26,10 @@ use super::intake::Intake;
 use super::leadership::Contact;
 use super::network::unreachable;
 use super::types::{LogId, NodeId, TypeConfig};
-use super::wire::APPEND_STREAM;
+use super::wire::{APPEND_STREAM, AppendResponse};
 use crate::memory;
 use crate::peers::frame::{self, FrameReader};
-use crate::peers::{ConnectError, PeerReader, PeerStream, PeerWriter, Peers};
+use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
 
 /// Requests that may be under way at once: enough to keep a disk busy, and few enough that a conflict wastes little.
 const PIPELINE: usize = 64;
@@ -61,7 +51,6 @@ pub(crate) struct ReplicationStream {
     target: NodeId,
     purpose: Purpose,
     connection: Option<Connection>,
-    dialling: Dialling<Result<PeerStream, ConnectError>>,
     session: u32,
 }
 
@@ -70,25 +59,8 @@ pub(crate) struct ReplicationStream {
 pub(crate) enum Purpose {
     /// Entries, for a follower whose log reaches at least to this point.
     Entries(Begin),
-    /// openraft's heartbeats. An answer to any of them is a sign of life.
+    /// Requests without entries.
     Heartbeats,
-    /// Confirmations for read indices. Each needs an answer of its own.
-    ReadIndex,
-}
-
-/// A dial that goes on when its caller gives up, and serves the next caller. openraft gives up a heartbeat after one
-/// interval. Opening a connection may take longer (four round trips, and a handshake on a busy machine), so without
-/// this it would never succeed.
-struct Dialling<T>(Option<AbortOnDropHandle<T>>);
-
-impl<T: Send + 'static> Dialling<T> {
-    /// The result of the dial under way, or else of a new one. Cancel-safe.
-    async fn or<F: Future<Output = T> + Send + 'static>(&mut self, dial: impl FnOnce() -> F) -> Result<T, JoinError> {
-        let dialling = self.0.get_or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(dial())));
-        let dialled = dialling.await;
-        self.0 = None;
-        dialled
-    }
 }
 
 struct Connection<R = PeerReader, W = PeerWriter> {
@@ -97,29 +69,13 @@ struct Connection<R = PeerReader, W = PeerWriter> {
     buffer: BytesMut,
     /// A frame is partly written. If the session is dropped now, the connection is useless.
     torn: bool,
-    /// Since when the peer has been silent although it owes an answer.
-    unanswered_since: Option<Instant>,
 }
 
 impl<R: AsyncRead + Unpin, W> Connection<R, W> {
     fn new((reader, writer): (R, W)) -> Self {
         let reader = FrameReader::new(reader);
         let buffer = BytesMut::new();
-        Self { reader, writer, buffer, torn: false, unanswered_since: None }
-    }
-
-    /// Whether the peer has been silent for too long. Sessions for heartbeats and read indices are too short to notice
-    /// that themselves.
-    fn is_silent(&mut self) -> bool {
-        if self.unanswered_since.is_none_or(|since| since.elapsed() < ANSWER_TIMEOUT) {
-            return false;
-        }
-        // The answer may have come after the session gave up.
-        let came = matches!(self.reader.next::<AppendEntriesResponse<TypeConfig>>().now_or_never(), Some(Ok(Some(_))));
-        if came {
-            self.unanswered_since = None;
-        }
-        !came
+        Self { reader, writer, buffer, torn: false }
     }
 }
 
@@ -144,11 +100,11 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     sent: u32,
 }
 
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
     pub(crate) fn new(peers: Peers, target: NodeId, purpose: Purpose) -> Self {
-        Self { peers, target, purpose, connection: None, dialling: Dialling(None), session: 0 }
+        Self { peers, target, purpose, connection: None, session: 0 }
     }
 
     /// Sends the requests of `input`, and yields the answers in order. Ends when all requests are answered, or after
@@ -156,12 +112,12 @@ impl ReplicationStream {
     pub(crate) async fn stream<'s, S>(
         &'s mut self,
         mut input: S,
-    ) -> Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>
+    ) -> Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let mut first = None;
-        if self.connection.as_mut().is_none_or(|connection| connection.torn || connection.is_silent()) {
+        if self.connection.as_ref().is_none_or(|connection| connection.torn) {
             self.connection = None;
             // openraft backs off from a dead peer by holding back the first request. Dialling before that would mean
             // dialling without a pause.
@@ -169,11 +125,8 @@ impl ReplicationStream {
             if first.is_none() {
                 return Ok(Box::pin(stream::empty()));
             }
-            let peers = self.peers.clone();
-            let target = self.target;
-            let opened = self.dialling.or(|| async move { peers.connect(target.0, APPEND_STREAM).await }).await;
-            let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Unreachable(stopped.to_string())));
-            self.connection = Some(Connection::new(opened.map_err(unreachable)?.into_split()));
+            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(unreachable)?;
+            self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
         let session = Session { first, ..Session::new(&mut self.connection, self.session, &self.purpose, input) };
@@ -205,7 +158,7 @@ where
     }
 
     /// The next answer; `None` after the last one.
-    async fn step(&mut self) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+    async fn step(&mut self) -> io::Result<Option<AppendResult<TypeConfig>>> {
         let lost = || io::Error::new(io::ErrorKind::NotConnected, "the stream was given up");
         if let Some(first) = self.first.take() {
             self.send(&first).await?;
@@ -215,10 +168,6 @@ where
             let deadline = self.pending.front().map(|first| first.deadline);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
             let room = self.pending.len() < PIPELINE && bytes < memory::fit(PIPELINE_BYTES);
-            // The answer to the previous heartbeat may have arrived. It counts for this one, but only after this one
-            // was sent.
-            let beats = matches!(self.purpose, Purpose::Heartbeats);
-            let early = beats && self.pending.is_empty();
             if self.input.is_none() && deadline.is_none() {
                 return Ok(None);
             }
@@ -232,15 +181,9 @@ where
                 // Answers come first. They are not read while a long request is sent, and their deadline may have
                 // passed when that is done.
                 biased;
-                answer = connection.reader.next::<AppendEntriesResponse<TypeConfig>>(), if !early => match answer? {
-                    Some((mut number, mut answer)) => {
-                        // All answers that have arrived count as one, or a burst after a pause would confirm several
-                        // future heartbeats.
-                        while beats && let Some(Ok(Some(later))) = connection.reader.next().now_or_never() {
-                            (number, answer) = later;
-                        }
-                        connection.unanswered_since = None;
-                        if let Some(result) = self.answered(number, answer) {
+                answer = connection.reader.next::<AppendResponse>() => match answer? {
+                    Some((number, answer)) => {
+                        if let Some(result) = self.answered(number, answer)? {
                             return Ok(Some(result));
                         }
                     }
@@ -289,24 +232,16 @@ where
         connection.torn = false;
         let now = Instant::now();
         let bytes = connection.buffer.len();
-        connection.unanswered_since.get_or_insert(now);
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
         self.pending.push_back(Pending { number, bytes, before, last, deadline: now + ANSWER_TIMEOUT });
         Ok(())
     }
 
-    /// `None` for the answer to an earlier session, except among heartbeats: there it counts for the present one.
-    /// openraft's lease may thus end late by a round trip. That is harmless, because it only tells when writes are not
-    /// worth trying; reads are confirmed by `majority.rs`.
-    fn answered(
-        &mut self,
-        number: u64,
-        answer: AppendEntriesResponse<TypeConfig>,
-    ) -> Option<StreamAppendResult<TypeConfig>> {
-        let beat = matches!((self.purpose, &answer), (Purpose::Heartbeats, AppendEntriesResponse::Success));
-        let asked = self.pending.pop_front_if(|first| beat || first.number == number)?;
-        let partial = matches!(&answer, AppendEntriesResponse::PartialSuccess(reached) if *reached != asked.last);
+    /// Matches a response with its request. Returns `None` for a response to an earlier session.
+    fn answered(&mut self, number: u64, answer: AppendResponse) -> io::Result<Option<AppendResult<TypeConfig>>> {
+        let Some(asked) = self.pending.pop_front_if(|first| first.number == number) else { return Ok(None) };
+        let partial = matches!(&answer, AppendResponse::PartialSuccess(reached) if *reached != asked.last);
         if partial {
             // The requests behind it in the pipeline cannot match. End the session, so that openraft starts again from
             // there.
@@ -314,7 +249,10 @@ where
             self.held.take();
             self.pending.clear();
         }
-        Some(answer.into_stream_result(asked.before, asked.last))
+        match answer.into_result(asked.before, asked.last) {
+            Some(result) => Ok(Some(result)),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer reports a conflict with an empty log")),
+        }
     }
 }
 
@@ -341,7 +279,7 @@ pub(crate) async fn serve(intake: &Intake, stream: PeerStream, contact: &Contact
             answered = timeout(GIVEN_UP, first(&mut pending)), if !pending.is_empty() => {
                 let (number, answer) = answered?;
                 let answer = answer.map_err(io::Error::other)?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(answer, AppendResponse::HigherVote(_)) {
                     contact.heard();
                 }
                 buffer.clear();
@@ -373,9 +311,6 @@ async fn first<F: Future>(pending: &mut Waiting<F>) -> (u64, F::Output) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::AtomicU32;
-
     use tokio::io::{AsyncReadExt, duplex, split};
     use tokio::time::sleep;
 
@@ -403,12 +338,12 @@ mod tests {
             let (near, far) = duplex(1024);
             let mut connection = Some(Connection::new(split(near)));
             let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
-            let mut session = Session::new(&mut connection, 0, &Purpose::ReadIndex, input);
+            let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
             let began = Instant::now();
             let peer = async {
                 let (mut reader, mut writer) = split(far);
                 let mut answer = BytesMut::new();
-                frame::put(&mut answer, 0, &AppendEntriesResponse::<TypeConfig>::Success).unwrap();
+                frame::put(&mut answer, 0, &AppendResponse::Success).unwrap();
                 let mut part = [0; 1024];
                 for number in 0.. {
                     sleep(ANSWER_TIMEOUT / 80).await;
@@ -431,72 +366,9 @@ mod tests {
         let (near, far) = duplex(PIPELINE_BYTES * 2);
         let mut connection = Some(Connection::new(split(near)));
         let input = stream::iter((1..).map(|index| request(index, PIPELINE_BYTES / 4)));
-        let mut session = Session::new(&mut connection, 0, &Purpose::ReadIndex, input);
+        let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
         timeout(ANSWER_TIMEOUT / 2, session.step()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
         drop(far);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn earlier_answers_count_for_one_heartbeat_only() {
-        let (near, mut far) = duplex(1024);
-        let mut connection = Some(Connection::new(split(near)));
-        let mut earlier = BytesMut::new();
-        for number in 1..=3 {
-            frame::put(&mut earlier, number << 32, &AppendEntriesResponse::<TypeConfig>::Success).unwrap();
-        }
-        let beats = &Purpose::Heartbeats;
-        let questions = &Purpose::ReadIndex;
-        for (purpose, come, heard) in [(questions, true, false), (beats, true, true), (beats, false, false)] {
-            if come {
-                far.write_all(&earlier).await.unwrap();
-            }
-            let beat = AppendEntriesRequest { entries: Vec::new(), ..request(1, 0) };
-            let mut session = Session::new(&mut connection, 7, purpose, stream::iter([beat]));
-            let answer = timeout(Duration::from_millis(50), session.step()).await;
-            assert_eq!(matches!(answer, Ok(Ok(Some(Ok(_))))), heard, "{answer:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_peer_is_silent_unless_its_answer_came_unnoticed() {
-        let (near, mut far) = duplex(1024);
-        let mut connection = Connection::new(split(near));
-        sleep(ANSWER_TIMEOUT * 2).await;
-        assert!(!connection.is_silent(), "nothing was asked");
-        connection.unanswered_since = Some(Instant::now());
-        sleep(ANSWER_TIMEOUT - Duration::from_millis(1)).await;
-        assert!(!connection.is_silent());
-        sleep(Duration::from_millis(1)).await;
-        assert!(connection.is_silent());
-        let mut answer = BytesMut::new();
-        frame::put(&mut answer, 0, &AppendEntriesResponse::<TypeConfig>::Success).unwrap();
-        far.write_all(&answer).await.unwrap();
-        assert!(!connection.is_silent(), "it came after the session gave up");
-        assert!(!connection.is_silent(), "and nothing is owed since");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_dial_outlives_its_callers() {
-        let heartbeat = Duration::from_millis(50);
-        let opens_in = Duration::from_millis(160);
-        let dials = Arc::new(AtomicU32::new(0));
-        let dial = || {
-            let number = dials.fetch_add(1, Ordering::Relaxed);
-            async move {
-                sleep(opens_in).await;
-                number
-            }
-        };
-        let mut dialling = Dialling(None);
-        for _ in 0..3 {
-            assert!(timeout(heartbeat, dialling.or(dial)).await.is_err());
-        }
-        assert_eq!(
-            timeout(heartbeat, dialling.or(dial)).await.unwrap().unwrap(),
-            0,
-            "the first, three heartbeats later"
-        );
-        assert_eq!(dialling.or(dial).await.unwrap(), 1, "each result is returned once");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_cluster::world;
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::Serialize;
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::types::TypeConfig;
-use super::wire::{APPEND_STREAM, Answer, CALL_STREAM, Call};
+use super::wire::{APPEND_STREAM, Answer, AppendResponse, CALL_STREAM, Call};
 
 type TokioRuntime = openraft::impls::TokioRuntime;
 
@@ -92,7 +92,7 @@ pub fn to_json(kind: u8, is_answer: bool, body: &[u8]) -> Option<Value> {
     }
     match (kind, is_answer) {
         (APPEND_STREAM, false) => convert::<AppendEntriesRequest<TypeConfig>>(body),
-        (APPEND_STREAM, true) => convert::<AppendEntriesResponse<TypeConfig>>(body),
+        (APPEND_STREAM, true) => convert::<AppendResponse>(body),
         (CALL_STREAM, false) => convert::<Call>(body),
         (CALL_STREAM, true) => convert::<Answer>(body),
         _ => None,

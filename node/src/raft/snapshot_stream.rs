@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use muster_cluster::world::spawn_blocking;
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError};
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
+use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
@@ -197,22 +197,11 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, stream: PeerStream) -
     drop(frames);
     let staged = staged.await.map_err(io::Error::other)?.and_then(|staged| as_announced(&meta, staged));
     let staged = staged.inspect_err(|error| log::warn!("{error}")).map_err(io::Error::other)?;
-    commit_if_logged(raft, vote, &meta).await?;
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(staged) };
     let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
     let mut buffer = BytesMut::new();
     frame::put(&mut buffer, 0, &answer)?;
     writer.write_all(&buffer).await
-}
-
-/// Commits the entries of a snapshot if this node's log has them. openraft then drops the snapshot.
-///
-/// A leader that has missed acknowledgements may send a snapshot that ends before this log does. If openraft
-/// 0.10.0-alpha.37 installs it, it loses track of the later entries, and does not apply them until the next write.
-async fn commit_if_logged(raft: &Raft, vote: Vote, meta: &SnapshotMeta) -> io::Result<()> {
-    let last = meta.last_log_id;
-    let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    raft.append_entries(heartbeat).await.map(drop).map_err(io::Error::other)
 }
 
 /// Checks that a snapshot is the one that was announced. openraft trusts the announcement.
@@ -276,6 +265,7 @@ pub(super) fn a_message() -> impl Serialize {
 
 #[cfg(test)]
 mod tests {
+    use openraft::raft::AppendEntriesRequest;
     use tokio::time::Instant;
 
     use super::super::testing::{DEADLINE, start};
@@ -306,25 +296,37 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_snapshot_commits_only_a_log_that_matches_it() {
-        let dir = tempfile::tempdir().unwrap();
+    async fn a_snapshot_that_ends_before_the_log_does_not_hide_later_entries() {
         let options = StorageOptions { cache_bytes: 1 << 20, ..StorageOptions::default() };
+        let at = |index| Position { term: 1, index };
+        let leader_dir = tempfile::tempdir().unwrap();
+        let leader = Storage::open(leader_dir.path(), &options).unwrap();
+        let applied = [0, 1].map(|index| StateEntry { position: at(index), change: StateChange::Nothing });
+        leader.state().apply(&applied).unwrap();
+
+        let dir = tempfile::tempdir().unwrap();
         let storage = Arc::new(Storage::open(dir.path(), &options).unwrap());
         let node = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
         let raft = &node.view.raft;
-        let vote = |term| Vote::new_committed(term, NodeId::from(9));
-        let entry = |index| Entry { log_id: log_id(Position { term: 1, index }), payload: Payload::Blank };
-        let entries = (0..5).map(entry).collect();
-        let request = AppendEntriesRequest { vote: vote(1), prev_log_id: None, entries, leader_commit: None };
-        raft.append_entries(request).await.unwrap();
+        let vote = Vote::new_committed(1, NodeId::from(9));
+        let entries = (0..5).map(|index| Entry { log_id: log_id(at(index)), payload: Payload::Blank }).collect();
+        let append = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+        raft.append_entries(append).await.unwrap().unwrap();
 
-        let logged = Position { term: 1, index: 1 };
-        for last in [logged, Position { term: 2, index: 3 }] {
-            let meta = SnapshotMeta { last_log_id: Some(log_id(last)), last_membership: StoredMembership::default() };
-            tokio::time::timeout(DEADLINE, commit_if_logged(raft, vote(last.term), &meta)).await.unwrap().unwrap();
-            let committed = raft.with_raft_state(|state| state.local_committed().copied()).await.unwrap();
-            assert_eq!(committed, Some(log_id(logged)));
+        let mut reader = leader.state().view().unwrap().reader().unwrap();
+        let mut writer = storage.state().receive_snapshot().unwrap();
+        while let Some(frame) = reader.next_frame().unwrap() {
+            writer.write_frame(&frame).unwrap();
         }
+        let meta = SnapshotMeta { last_log_id: Some(log_id(at(1))), last_membership: StoredMembership::default() };
+        let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(writer.finish().unwrap()) };
+        raft.install_full_snapshot(vote, snapshot).await.unwrap();
+
+        let last = Some(log_id(at(4)));
+        let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+        raft.append_entries(heartbeat).await.unwrap().unwrap();
+        let mut progress = storage.state().progress();
+        tokio::time::timeout(DEADLINE, progress.wait_for(|now| now.applied == Some(at(4)))).await.unwrap().unwrap();
         node.shutdown().await;
     }
 

@@ -1,6 +1,6 @@
 //! Counts the votes that are refused to a campaign, so that the next one begins as soon as this one is lost.
 //!
-//! # Workaround for openraft 0.10.0-alpha.37
+//! # Workaround for openraft 0.10.2
 //!
 //! openraft counts the granted votes only. A candidate that a majority has refused waits for the end of its election
 //! time-out, and no API or metric tells that it has lost. <https://github.com/databendlabs/openraft/issues/357> asked

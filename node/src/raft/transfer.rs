@@ -1,6 +1,6 @@
 //! Leadership transfer: the leader names a successor and waits until another node leads.
 //!
-//! # Workaround for openraft 0.10.0-alpha.37
+//! # Workaround for openraft 0.10.2
 //!
 //! A transfer cannot be cancelled. From `Trigger::transfer_leader` on, the leader takes no writes and sends no
 //! heartbeats, even if the successor never asks for votes (<https://github.com/databendlabs/openraft/issues/1747>,
@@ -159,7 +159,7 @@ impl Transfer {
             log::warn!("{why}: this node steps down");
             let candidate = NodeId(successor.unwrap_or_default());
             let mut request = VoteRequest::new(Vote::new(term + 1, candidate), last);
-            request.leadership_transfer = true;
+            request.leadership_transfer_from = Some(Vote::new_committed(term, NodeId(self.view.me())));
             self.view.raft.vote(request).await.map_err(|_| stopped())?;
         }
         Ok(())

@@ -263,7 +263,7 @@ impl ClusterView {
 
     /// The members that replicate without a vote.
     pub fn learners(&self) -> BTreeSet<Uuid> {
-        self.membership(|stored| stored.membership().learner_ids().map(Uuid::from).collect())
+        self.membership(|stored| stored.membership().non_write_voter_ids().map(Uuid::from).collect())
     }
 
     /// Whether a change of the membership is under way.

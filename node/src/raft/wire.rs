@@ -3,7 +3,7 @@
 //! postcard encodes a variant by its position, so new ones are added at the end. An older node cannot decode a variant
 //! that it does not know. So a new variant needs a new [cluster version](crate::model::ClusterVersion).
 
-use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendError, AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteResponse};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -24,9 +24,9 @@ pub(crate) const SNAPSHOT_STREAM: u8 = 18;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Call {
     /// openraft asks for a vote.
-    Vote(VoteRequest<TypeConfig>),
+    Vote(VoteRequest),
     /// openraft asks whether a node would vote for the candidate.
-    PreVote(VoteRequest<TypeConfig>),
+    PreVote(VoteRequest),
     /// The leader tells its successor to campaign.
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// A message of the bully election, encoded by the cluster library.
@@ -81,6 +81,48 @@ impl Request for Call {
             Self::Write(writes) => writes.iter().map(|write| write.command.size()).sum(),
             _ => 0,
         }
+    }
+}
+
+/// A candidate's request for a vote or a pre-vote. openraft's own type has changed its encoding since release 3.8.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+    /// Whether the leader has named the candidate as its successor.
+    pub(crate) leadership_transfer: bool,
+}
+
+impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
+    fn from(request: openraft::raft::VoteRequest<TypeConfig>) -> Self {
+        let leadership_transfer = request.leadership_transfer_from.is_some();
+        Self { vote: request.vote, last_log_id: request.last_log_id, leadership_transfer }
+    }
+}
+
+/// A follower's response on an [`APPEND_STREAM`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// All entries of the request are on the disk.
+    Success,
+    /// Only the entries up to this one are on the disk.
+    PartialSuccess(Option<LogId>),
+    /// The log lacks the entry that precedes those of the request.
+    Conflict,
+    /// The follower knows a later term.
+    HigherVote(Vote),
+}
+
+impl AppendResponse {
+    /// Converts the response to a request whose entries follow `before` and end with `last`. Returns `None` for a
+    /// conflict before the first entry of the log, which no correct peer reports.
+    pub(super) fn into_result(self, before: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(reached) => Ok(reached),
+            Self::Conflict => Err(AppendError::Conflict { log_id: before?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 }
 
@@ -220,4 +262,51 @@ pub enum AdminRefusal {
     /// The author may not make the request.
     #[error(transparent)]
     Denied(AccessError),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
+
+    use super::super::types::{Entry, Membership, Node, NodeId, Payload, SnapshotMeta, StoredMembership, log_id};
+    use super::*;
+    use crate::storage::Position;
+
+    fn line(name: &str, value: &impl Serialize) -> String {
+        let hex: String = postcard::to_stdvec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{name}: {hex}\n")
+    }
+
+    /// The transcript was written by release 3.8. If it changes, a rolling upgrade breaks.
+    #[test]
+    fn raft_messages_and_records_are_encoded_as_in_release_3_8() {
+        let id = NodeId::from(7);
+        let vote = Vote::new_committed(3, id);
+        let last = Some(log_id(Position { term: 3, index: 300 }));
+        let nodes = BTreeMap::from([(id, Node { name: "n7".to_owned() }), (NodeId::from(8), Node::default())]);
+        let membership = Membership::new(vec![[id].into()], nodes).unwrap();
+        let stored = StoredMembership::new(last, membership.clone());
+        let entry = |index, payload| Entry { log_id: log_id(Position { term: 3, index }), payload };
+        let entries = vec![entry(301, Payload::Blank), entry(302, Payload::Membership(membership))];
+        let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: last };
+        let candidate = VoteRequest { vote: Vote::new(4, id), last_log_id: last, leadership_transfer: true };
+        let lines = [
+            line("stored vote", &vote),
+            line("stored membership", &stored),
+            line("vote request", &Call::Vote(candidate)),
+            line("vote response", &Answer::Vote(VoteResponse::new(vote, last, true))),
+            line("transfer request", &Call::Transfer(TransferLeaderRequest::new(vote, id, last))),
+            line("transfer response", &Answer::Transfer(Ok(()))),
+            line("append request", &append),
+            line("append success", &AppendResponse::Success),
+            line("append partial success", &AppendResponse::PartialSuccess(last)),
+            line("append conflict", &AppendResponse::Conflict),
+            line("append higher vote", &AppendResponse::HigherVote(vote)),
+            line("snapshot metadata", &SnapshotMeta { last_log_id: last, last_membership: stored.clone() }),
+            line("snapshot response", &SnapshotResponse::<TypeConfig>::new(vote)),
+        ];
+        muster_test_support::transcript::assert_matches("testdata/raft-encoding.txt", &lines.concat());
+    }
 }

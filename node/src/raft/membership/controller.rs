@@ -134,7 +134,7 @@ impl Controller {
         let metrics = cluster.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
-        let learners: BTreeSet<Uuid> = membership.learner_ids().map(Uuid::from).collect();
+        let learners: BTreeSet<Uuid> = membership.non_write_voter_ids().map(Uuid::from).collect();
         let lag = |id: Uuid| {
             let matched = (*metrics.replication.as_ref()?.get(&NodeId(id))?)?;
             Some(metrics.last_log_index?.saturating_sub(matched.index))
