@@ -9,7 +9,7 @@ use muster_listener::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::storage::json_file;
+use crate::storage::{KEEP_DATA_DIR, json_file};
 
 const FILE: &str = "identity.json";
 /// The version that this release writes. It refuses files with a higher one.
@@ -73,7 +73,7 @@ pub enum IdentityError {
         cause: io::Error,
     },
     /// The file is damaged.
-    #[error("{path} is damaged ({cause}); restore it, or start with an empty --data-dir as a new node")]
+    #[error("{path} is damaged ({cause}); restore it. Otherwise {KEEP_DATA_DIR}")]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -81,10 +81,7 @@ pub enum IdentityError {
         cause: serde_json::Error,
     },
     /// The file is gone, but there is data of a cluster. With a new identity, the node could not use it.
-    #[error(
-        "{path} is missing, although the data of a cluster is there; restore it, or start with an empty --data-dir as \
-         a new node"
-    )]
+    #[error("{path} is missing, although the data of a cluster is there; restore it. Otherwise {KEEP_DATA_DIR}")]
     Missing {
         /// The file.
         path: PathBuf,

@@ -458,8 +458,8 @@ impl Admin {
     }
 
     fn check_disk(&self) -> Check {
-        if let Some(damage) = self.storage.damaged_value() {
-            return Check::failed(damage.0);
+        if let Some(file) = self.storage.corrupt_files().first() {
+            return Check::failed(format!("{} is corrupt: {}", file.path, file.reason));
         }
         let StorageStatus { failed, disk, .. } = self.storage.status();
         let free = disk.free_bytes >> 20;

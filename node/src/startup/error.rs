@@ -13,7 +13,7 @@ use super::restore;
 use crate::members::gossip::GossipError;
 use crate::members::identity::IdentityError;
 use crate::raft;
-use crate::storage::{self, OpenError};
+use crate::storage::{KEEP_DATA_DIR, OpenError};
 
 /// Why the node cannot run. Each message is one line that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -55,8 +55,8 @@ pub enum StartError {
     },
     /// The data dir was deleted or moved under a running node.
     #[error(
-        "stopped: the data dir {0} was deleted or renamed while this node used it; bring it back, or start with an \
-         empty one, and with --join unless a registry is named: the others send the data again"
+        "stopped: the data dir {0} was deleted or renamed while this node used it; bring it back if you \
+         can. Start with an empty one only while the other nodes have a leader, and with --join unless a registry is named"
     )]
     Gone(PathBuf),
     /// The engine cannot be started.
@@ -128,7 +128,7 @@ fn keys_advice(error: &ReadKeysError) -> String {
 
 fn stamp_advice(cause: &io::Error) -> String {
     match cause.kind() {
-        io::ErrorKind::InvalidData => format!("restore it, or {}", storage::state::REPLACE),
+        io::ErrorKind::InvalidData => format!("restore it. Otherwise {KEEP_DATA_DIR}"),
         _ => IoCause::of(cause).to_string(),
     }
 }

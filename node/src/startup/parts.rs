@@ -242,6 +242,7 @@ impl Parts {
         tokio::select! {
             error = self.joining.run() => Err(error),
             never = taking_over => never,
+            never = self.joining.storage.run_corruption_rechecks() => match never {},
             Ok(()) = until(|now| now.removed) => self.note_left().await,
             Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),

@@ -12,6 +12,7 @@
 //!
 //! `docs/internals/storage.md` has the formats, and describes how each kind of damage is handled.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use uuid::Uuid;
 
 mod canary;
+mod corruption;
 mod disk;
 pub(crate) mod disk_reads;
 mod format;
@@ -42,6 +44,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
 
+pub use corruption::{CorruptFile, KEEP_DATA_DIR};
 pub use disk::{DiskSpace, DiskState};
 pub use position::Position;
 
@@ -54,6 +57,9 @@ use self::state::{State, StateError};
 
 /// 64 MiB stay free for the tables of the state engine, and for deletes.
 const RESERVE: u64 = 64 << 20;
+
+/// How often the files that are marked as corrupt are read again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The folder of the ring keyspace.
 const RING: &str = "ring";
@@ -167,7 +173,10 @@ impl OpenError {
     }
 
     fn damaged(path: &Path, offset: u64, what: &str) -> Self {
-        Self::Damaged(format!("{}: damaged at byte {offset}: {what}; {}", path.display(), state::REPLACE))
+        Self::Damaged(format!(
+            "{}: damaged at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
+            path.display()
+        ))
     }
 }
 
@@ -293,9 +302,34 @@ impl Storage {
         Ok(store)
     }
 
-    /// The first damaged value that a reader of either keyspace has met.
-    pub(crate) fn damaged_value(&self) -> Option<StateError> {
-        self.state.damaged_value().or_else(|| self.ring_space.damaged_value())
+    /// Lists the files that reads have found corrupt, truncated or missing, also before a restart. Touches no disk.
+    pub fn corrupt_files(&self) -> Vec<CorruptFile> {
+        let marked = [self.log.marks().files(), self.state.corrupt_files(), self.ring_space.corrupt_files()];
+        let mut files = Vec::new();
+        for (path, reason) in marked.into_iter().flatten() {
+            let path = path.strip_prefix(&self.dir).unwrap_or(&path);
+            files.push(CorruptFile { path: path.display().to_string(), in_ring: path.starts_with(RING), reason });
+        }
+        files
+    }
+
+    /// Keeps [`Self::corrupt_files`] current: removes the files that verify again, or were deleted or replaced.
+    pub(crate) async fn run_corruption_rechecks(self: &Arc<Self>) -> Infallible {
+        loop {
+            if !self.corrupt_files().is_empty() {
+                let storage = self.clone();
+                if let Err(error) = spawn_blocking(move || storage.recheck_corrupt_files()).await {
+                    ::log::error!("cannot recheck the corrupt files: {error}");
+                }
+            }
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    }
+
+    fn recheck_corrupt_files(&self) {
+        self.log.recheck_marks();
+        self.state.recheck_marks();
+        self.ring_space.recheck_marks();
     }
 
     /// Renames the folder with the records, and returns its new path. It must be closed.
@@ -346,8 +380,8 @@ impl Storage {
                 Ok(())
             }
             own => Err(OpenError::OtherCluster(format!(
-                "{}: the data is of {}, not of cluster {to}; name another data dir, or put this one aside to join with an \
-                 empty one",
+                "{}: the data is of {}, not of cluster {to}; start the node with the flags of its own \
+                 cluster, or name another --data-dir and keep this one",
                 self.dir.display(),
                 own.map_or_else(|| "no cluster".to_owned(), |own| format!("cluster {own}"))
             ))),

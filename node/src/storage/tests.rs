@@ -50,7 +50,7 @@ fn a_missing_log_is_refused() {
     drop(Storage::open(dir.path(), &options()).unwrap());
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
     let why = refusal(dir.path()).to_string();
-    assert!(why.contains("is missing") && why.contains("start with an empty one"), "{why}");
+    assert!(why.contains("is missing") && why.contains("never delete it"), "{why}");
 }
 
 #[test]
@@ -116,4 +116,62 @@ fn a_state_that_only_the_release_before_can_read_is_refused_and_left_alone() {
     }
     assert!(state.join("keyspaces/1/current").exists());
     assert_eq!(std::fs::read_to_string(dir.path().join("format")).unwrap(), r#"{"format":1}"#);
+}
+
+fn flip(path: &Path, offset: usize) {
+    let mut bytes = std::fs::read(path).unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+fn corrupt_paths(storage: &Storage) -> Vec<(String, bool)> {
+    storage.recheck_corrupt_files();
+    storage.corrupt_files().into_iter().map(|file| (file.path, file.in_ring)).collect()
+}
+
+#[test]
+fn a_corrupt_log_segment_is_marked_until_it_verifies_or_is_recycled() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let (sender, done) = std::sync::mpsc::channel();
+    let position = |index| Position { term: 1, index };
+    let records = (0..20).map(|index| Record { position: position(index), payload: vec![7; 10_000].into() });
+    let appended = sender.clone();
+    storage.log().append(records.collect(), Box::new(move |result| appended.send(result).unwrap())).unwrap();
+    done.recv().unwrap().unwrap();
+    let segment = "log/0000000001.seg";
+    flip(&dir.path().join(segment), 9_000);
+    assert!(storage.log().read(0, 1, u64::MAX).is_err());
+    assert_eq!(corrupt_paths(&storage), [(segment.to_owned(), false)]);
+    flip(&dir.path().join(segment), 9_000);
+    assert_eq!(corrupt_paths(&storage), []);
+
+    flip(&dir.path().join(segment), 9_000);
+    assert!(storage.log().read(0, 1, u64::MAX).is_err());
+    storage.log().purge(position(19), Box::new(move |result| sender.send(result).unwrap()));
+    done.recv().unwrap().unwrap();
+    assert_eq!(corrupt_paths(&storage), []);
+}
+
+#[tokio::test]
+async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let member = RingMember { ring: Uuid::nil(), number: muster_ring_core::NodeNumber(1), succeeds: None, promised: 0 };
+    let open = async || storage.open_ring(member, tokio::time::Instant::now(), Arc::default()).await.unwrap();
+    let store = open().await;
+    storage.ring_space.allow_formats_of(crate::model::ClusterVersion::NEWEST);
+    let record = ring::tests::record(1, &"v".repeat(300_000));
+    store.merge(ring::RingKey::new(1, b"k"), &record).unwrap().await.unwrap();
+    // The ring flushes once it has been idle for one call.
+    for _ in 0..2 {
+        storage.ring_space.rest(DiskState::default()).unwrap();
+    }
+    let file = format!("ring/state/1/values/{:020}", 0);
+    flip(&dir.path().join(&file), 100);
+    assert!(store.page((0, None), None, usize::MAX).await.is_err());
+    assert_eq!(corrupt_paths(&storage), [(file.clone(), true)]);
+    store.close().await;
+    let _store = open().await;
+    assert_eq!(corrupt_paths(&storage), [(file, true)]);
 }

@@ -62,6 +62,89 @@ async fn a_node_with_a_damaged_value_is_not_ready() {
             cluster.http.get(node.url(key)).send().await.ok().filter(|answer| !answer.is_ok())
         })
         .await;
-        assert!(cluster.http.get(node.url("/readyz")).expect(503).await.text().contains("does not fit its checksum"));
+        assert!(cluster.http.get(node.url("/readyz")).expect(503).await.text().contains("does not match its checksum"));
+    }
+}
+
+/// What happens to a file of a running node.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Deleted,
+    Truncated,
+    FlippedBit,
+}
+
+/// Writes enough to fill files of values and history, and waits until all nodes have the data.
+async fn write_small_and_large_values(cluster: &mut Cluster) {
+    for number in 0..400 {
+        let size = if number % 40 == 0 { 1 << 20 } else { 1_500 };
+        cluster.http.put(cluster.nodes[0].url(&format!("/kv/k/{number:03}")), vec![number as u8; size]).ok().await;
+    }
+    cluster.same_everywhere("k/399").await;
+}
+
+/// Reads all keys and the oldest events through one node, and ignores the errors.
+async fn read_keys_and_history(cluster: &Cluster, node: usize) {
+    let node = &cluster.nodes[node];
+    for number in 0..400 {
+        drop(cluster.http.get(node.url(&format!("/kv/k/{number:03}"))).send().await);
+    }
+    let watch = cluster.http.get(node.url("/watch")).query("prefix", "k/").query("from", "2");
+    drop(watch.within(std::time::Duration::from_secs(1)).send().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_read_marks_a_corrupt_file_and_the_mark_survives_a_restart() {
+    let mut cluster = Cluster::start(3).await;
+    write_small_and_large_values(&mut cluster).await;
+    let victim = (cluster.leader().await + 1) % 3;
+    for (kind, fault) in [
+        ("values", Fault::Deleted),
+        ("values", Fault::Truncated),
+        ("tables", Fault::FlippedBit),
+        ("history", Fault::FlippedBit),
+    ] {
+        // A restart flushes the state and empties the caches.
+        cluster.nodes[victim].stop().await;
+        cluster.nodes[victim].start().await;
+        let state = cluster.nodes[victim].dir().join("state");
+        let engine = std::fs::read_to_string(state.join("current")).unwrap();
+        let files = parts(&state.join(engine.trim()).join(kind));
+        let file = files.into_iter().max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+        let intact = std::fs::read(&file).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 4] ^= 1;
+        match fault {
+            Fault::Deleted => std::fs::remove_file(&file).unwrap(),
+            Fault::Truncated => std::fs::write(&file, &intact[..intact.len() / 2]).unwrap(),
+            Fault::FlippedBit => std::fs::write(&file, flipped).unwrap(),
+        }
+        let name = file.display();
+        eventually(&format!("{name} is marked ({fault:?})"), 2 * SOON, async || {
+            read_keys_and_history(&cluster, victim).await;
+            cluster.nodes[victim].process.has_logged(&format!("{name} is corrupt")).then_some(())
+        })
+        .await;
+
+        let node = &mut cluster.nodes[victim];
+        node.kill();
+        node.spawn();
+        match fault {
+            Fault::FlippedBit => node.ready().await,
+            Fault::Deleted | Fault::Truncated => {
+                assert_eq!(node.process.wait(SOON).await.code(), Some(1));
+                assert!(node.process.has_logged("move it, never delete it"));
+            }
+        }
+        assert!(node.process.has_logged(&format!("{name} was found corrupt before this start")));
+        std::fs::write(&file, intact).unwrap();
+        if !node.is_running() {
+            node.start().await;
+        }
+        eventually(&format!("the mark of {name} is cleared"), 2 * SOON, async || {
+            node.process.has_logged(&format!("{name} is no longer marked as corrupt")).then_some(())
+        })
+        .await;
     }
 }

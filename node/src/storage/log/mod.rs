@@ -34,6 +34,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::corruption::{CorruptionMarks, Subject, Verdict};
 use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use super::{OpenError, Position, exists};
 
@@ -67,7 +68,7 @@ pub(crate) use file::{create_dir, sync_dir};
 use index::Index;
 use latency::Latency;
 use spares::Spares;
-use writer::{Job, Writer};
+use writer::{Job, ReadFailure, Writer};
 
 /// Called on the writer's thread once the job is on disk, or has failed. It must not block.
 pub type Callback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
@@ -121,6 +122,7 @@ pub enum LogError {
 #[derive(Debug)]
 pub struct Log {
     shared: Arc<LogShared>,
+    corruption: CorruptionMarks,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -202,7 +204,7 @@ impl Log {
         let writer = Writer::new(shared.clone(), control, marks, recovered.checksum);
         let threads =
             driver::start(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
-        Ok(Self { shared, threads })
+        Ok(Self { shared, corruption: CorruptionMarks::in_memory(dir), threads })
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
@@ -301,9 +303,37 @@ impl Log {
             match read_all(&extents, waiting, limit) {
                 // The segment was recycled during the read.
                 Err(_) if self.shared.state.lock().index.purged() != purged => {}
-                result => return result,
+                Err(ReadFailure::Io(message)) => return Err(LogError::Damaged(message)),
+                Err(ReadFailure::Corrupt { path, generation, offset }) => {
+                    let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
+                    let error = self.corruption.report(Subject::LogRecord { generation, offset }, &path, &reason);
+                    return Err(LogError::Damaged(error.0));
+                }
+                Ok(records) => return Ok(records),
             }
         }
+    }
+
+    pub(super) fn marks(&self) -> &CorruptionMarks {
+        &self.corruption
+    }
+
+    /// Clears the marks of records that verify, and of segments that were recycled. A purged record still counts while
+    /// its segment is in use, because a start would refuse that segment. Blocks.
+    pub(super) fn recheck_marks(&self) {
+        self.corruption.recheck(|subject| {
+            let Subject::LogRecord { generation, offset } = subject else { return Verdict::Clear };
+            let state = self.shared.state.lock();
+            let Some(segment) = state.index.segments().find(|segment| segment.brand.generation == generation) else {
+                return Verdict::Clear;
+            };
+            let (file, brand, length) = (segment.file.clone(), segment.brand, segment.end.saturating_sub(offset));
+            drop(state);
+            match file.read_at(offset, length as usize) {
+                Ok(bytes) if record::parse(&bytes, brand).is_some() => Verdict::Clear,
+                Ok(_) | Err(_) => Verdict::Keep,
+            }
+        });
     }
 
     /// Bytes that can be appended now so that votes, truncations and purges do not wait behind them for free space.
@@ -426,7 +456,7 @@ impl Drop for Log {
 }
 
 /// Written entries, then waiting ones, up to the limit or the first gap.
-fn read_all(extents: &[index::Extent], waiting: Vec<Record>, limit: u64) -> Result<Vec<Record>, LogError> {
+fn read_all(extents: &[index::Extent], waiting: Vec<Record>, limit: u64) -> Result<Vec<Record>, ReadFailure> {
     let mut records = Vec::new();
     for extent in extents {
         records.extend(writer::read_extent(extent)?);

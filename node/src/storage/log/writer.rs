@@ -1,6 +1,7 @@
 //! The writer: takes all waiting jobs, writes and syncs their records together, then calls their callbacks.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -331,12 +332,20 @@ fn answer_all(waiting: &mut Vec<Job>) {
     }
 }
 
+/// Why an extent cannot be read.
+pub(super) enum ReadFailure {
+    /// An I/O error, which may be transient.
+    Io(String),
+    /// A record is truncated or does not match its checksum.
+    Corrupt { path: PathBuf, generation: u64, offset: u64 },
+}
+
 /// Reads the entries of an extent, and checks them.
-pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, LogError> {
+pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, ReadFailure> {
     let path = extent.file.path.display();
     let Some(start) = extent.offsets.first().copied() else { return Ok(Vec::new()) };
     let bytes = extent.file.read_at(start, (extent.end - start) as usize).map_err(|error| {
-        LogError::Damaged(format!("{path}: cannot read at byte {start}: {error}; {}", IoCause::of(&error)))
+        ReadFailure::Io(format!("{path}: cannot read at byte {start}: {error}; {}", IoCause::of(&error)))
     })?;
     let bytes = Bytes::from(bytes);
     let mut records = Vec::with_capacity(extent.offsets.len());
@@ -344,10 +353,8 @@ pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, LogError> {
         let at = (offset - start) as usize;
         let parsed = bytes.get(at..).and_then(|rest| record::parse(rest, extent.brand));
         let Some(parsed) = parsed.filter(|parsed| parsed.head.index == index) else {
-            return Err(LogError::Damaged(format!(
-                "{path}: the record of entry {index} at byte {offset} is damaged; replace this node's disk and data \
-                 dir, and the other nodes will send it the data"
-            )));
+            let path = extent.file.path.clone();
+            return Err(ReadFailure::Corrupt { path, generation: extent.brand.generation, offset });
         };
         let payload = bytes.slice_ref(parsed.payload);
         records.push(Record { position: Position { term: parsed.head.term, index }, payload });

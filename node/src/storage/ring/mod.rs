@@ -17,7 +17,7 @@ mod scanner;
 mod space;
 mod sweeps;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,5 +1,6 @@
 //! The disk space of the ring: how much it takes and needs, which writes a full disk refuses, and how space is freed.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use muster_ring_core::Record;
@@ -77,8 +78,18 @@ impl RingSpace {
         )
     }
 
-    pub(in crate::storage) fn damaged_value(&self) -> Option<StateError> {
-        self.store()?.generation.engine().ok()?.values().damage()
+    /// Lists the corrupt files. Only a start reads the ring's log, so they all belong to the engine.
+    pub(in crate::storage) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
+        let Some(store) = self.store() else { return Vec::new() };
+        store.generation.engine().map(|engine| engine.marks().files()).unwrap_or_default()
+    }
+
+    pub(in crate::storage) fn recheck_marks(&self) {
+        if let Some(store) = self.store()
+            && let Ok(engine) = store.generation.engine()
+        {
+            engine.recheck_marks();
+        }
     }
 
     /// Ends merges, so that the store can soon be closed.

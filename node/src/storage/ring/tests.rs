@@ -20,7 +20,7 @@ fn write(id: u64, now: u64, value: Option<&str>) -> Write {
     Write { id, is_repeated: false, actor: Actor(id), now, seen: Seen::All, value, metadata: Default::default() }
 }
 
-fn record(id: u64, value: &str) -> Record {
+pub(in crate::storage) fn record(id: u64, value: &str) -> Record {
     let mut record = Record::default();
     record.write(write(id, 1, Some(value))).unwrap();
     record

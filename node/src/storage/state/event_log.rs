@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -30,6 +30,7 @@ use super::rows::History;
 use super::values::separated_len;
 use super::{StateError, record};
 use crate::storage::OpenError;
+use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss};
 use crate::storage::log::{create_dir, sync_dir};
 
 /// 4 MiB. A watch that starts in the past reads half a segment before its first event, and a compaction leaves one.
@@ -43,6 +44,7 @@ const MAX_UNSYNCED_FILES: usize = 16;
 #[derive(Debug)]
 pub(in crate::storage) struct EventLog {
     dir: PathBuf,
+    marks: Arc<CorruptionMarks>,
     contents: Mutex<Contents>,
     /// Held while chunks are written. It has the files that are not synced, by the addresses of their segments.
     writer: Mutex<Vec<(u64, File)>>,
@@ -84,6 +86,7 @@ struct Segment {
     /// The bytes that all earlier records have pinned.
     pinned_before: u64,
     path: PathBuf,
+    marks: Arc<CorruptionMarks>,
     /// The file is deleted after its last reader.
     doomed: AtomicBool,
 }
@@ -98,9 +101,10 @@ enum Location {
 
 impl EventLog {
     /// An empty log. Its folder is created with the first segment.
-    pub(super) fn new(dir: PathBuf) -> Self {
+    pub(super) fn new(dir: PathBuf, marks: Arc<CorruptionMarks>) -> Self {
         Self {
             dir,
+            marks,
             contents: Mutex::default(),
             writer: Mutex::default(),
             synced: Mutex::default(),
@@ -112,7 +116,7 @@ impl EventLog {
     /// Finds the segments, removes the parts outside of `history`, and checks that nothing inside is missing.
     pub(in crate::storage) fn open(&self, history: History) -> Result<(), OpenError> {
         let io = |error| OpenError::io("open", &self.dir, error);
-        let mut segments = list(&self.dir).map_err(io)?;
+        let mut segments = list(self).map_err(io)?;
         let ahead = segments.split_off(segments.partition_point(|segment| segment.start.address < history.end));
         let mut contents = Contents { segments, written: history.end, end: history.end, ..Contents::default() };
         let compacted = contents.split_before(history.oldest_event());
@@ -182,7 +186,7 @@ impl EventLog {
         let Some((start, _)) = chunks.first() else { return Ok(()) };
         let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
         let last = last.filter(|last| last.size_until(start.address, pinned.start) < SEGMENT);
-        let segment = last.unwrap_or_else(|| Segment::new(&self.dir, *start, pinned.start));
+        let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.once(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 // If the data dir was deleted, no part of it may be created again.
@@ -305,7 +309,7 @@ impl EventLog {
 
     /// An error for a record that is not valid.
     pub(super) fn damaged(&self, address: u64) -> StateError {
-        damaged(&self.dir, address)
+        corruption::error(&self.dir, &format!("there is no event at address {address}"))
     }
 }
 
@@ -347,6 +351,21 @@ impl Contents {
         self.place(address).read(address, bytes)
     }
 
+    /// Reads all records of the marked segment that begins at `address`. Blocks.
+    pub(super) fn recheck(&self, mut address: u64) -> Verdict {
+        let Some(at) = self.segments.iter().position(|segment| segment.start.address == address) else {
+            return Verdict::Clear;
+        };
+        let end = self.end_of(at);
+        while address < end {
+            match self.segments[at].read(address, end, SEGMENT as usize) {
+                Ok(records) => address += records.len() as u64,
+                Err(_) => return Verdict::Keep,
+            }
+        }
+        Verdict::Clear
+    }
+
     fn place(&self, address: u64) -> Location {
         let chunks = self.recent.partition_point(|(start, _)| start.address <= address);
         let segments = self.segments.partition_point(|segment| segment.start.address <= address);
@@ -378,24 +397,11 @@ impl Contents {
 
 impl Location {
     fn read(self, address: u64, wanted: usize) -> Result<Option<Bytes>, StateError> {
-        let (segment, end) = match self {
-            Self::Deleted => return Ok(None),
-            Self::Memory(records) => return Ok(Some(records.slice(..whole(&records, wanted)))),
-            Self::File(segment, end) => (segment, end),
-        };
-        let offset = address - segment.start.address;
-        let left = (end - address) as usize;
-        let read = |length: usize| {
-            let mut bytes = vec![0; length.min(left)];
-            let read = File::open(&segment.path).and_then(|file| file.read_exact_at(&mut bytes, offset));
-            read.map(|()| bytes).map_err(|error| StateError(OpenError::io("read", &segment.path, error).to_string()))
-        };
-        let mut bytes = read(wanted)?;
-        if let Some(first) = record::length(&bytes).filter(|first| *first > bytes.len()) {
-            bytes = read(first)?;
+        match self {
+            Self::Deleted => Ok(None),
+            Self::Memory(records) => Ok(Some(records.slice(..whole(&records, wanted)))),
+            Self::File(segment, end) => segment.read(address, end, wanted).map(Some),
         }
-        bytes.truncate(whole(&bytes, wanted));
-        if bytes.is_empty() { Err(damaged(&segment.path, offset)) } else { Ok(Some(bytes.into())) }
     }
 }
 
@@ -409,17 +415,52 @@ fn whole(bytes: &[u8], wanted: usize) -> usize {
     end
 }
 
-fn damaged(path: &Path, offset: u64) -> StateError {
-    StateError(OpenError::damaged(path, offset, "an event of the history cannot be read").to_string())
-}
-
 impl Segment {
-    fn new(dir: &Path, start: Start, pinned_before: u64) -> Arc<Self> {
+    fn new(log: &EventLog, start: Start, pinned_before: u64) -> Arc<Self> {
         let name = match pinned_before {
             0 => format!("{:020}-{}", start.address, start.after),
             _ => format!("{:020}-{}-{pinned_before}", start.address, start.after),
         };
-        Arc::new(Self { start, pinned_before, path: dir.join(name), doomed: AtomicBool::new(false) })
+        Arc::new(Self {
+            start,
+            pinned_before,
+            path: log.dir.join(name),
+            marks: log.marks.clone(),
+            doomed: AtomicBool::new(false),
+        })
+    }
+
+    /// Reads whole, verified records from `address` on, and stops before a corrupt record. Marks the file if the first
+    /// record is corrupt.
+    fn read(&self, address: u64, end: u64, wanted: usize) -> Result<Bytes, StateError> {
+        let offset = address - self.start.address;
+        let left = (end - address) as usize;
+        let mut bytes = self.read_bytes(offset, wanted.min(left))?;
+        if let Some(first) = record::length(&bytes).filter(|first| *first > bytes.len()) {
+            bytes = self.read_bytes(offset, first.min(left))?;
+        }
+        let whole = &bytes[..whole(&bytes, wanted)];
+        let verified = record::records(whole, address).flatten().map(|record| record.size()).sum();
+        if verified == 0 {
+            return Err(self.report(&format!("the event at byte {offset} does not match its checksum")));
+        }
+        bytes.truncate(verified);
+        Ok(bytes.into())
+    }
+
+    fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, StateError> {
+        let mut bytes = vec![0; length];
+        match File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
+            Ok(()) => Ok(bytes),
+            Err(error) => match data_loss(&error) {
+                Some(reason) => Err(self.report(reason)),
+                None => Err(OpenError::io("read", &self.path, error).into()),
+            },
+        }
+    }
+
+    fn report(&self, reason: &str) -> StateError {
+        self.marks.report(Subject::HistorySegment { address: self.start.address }, &self.path, reason)
     }
 
     /// The size of the history from this segment up to an address, before which `pinned` bytes are pinned.
@@ -444,9 +485,9 @@ fn delete(segments: Vec<Arc<Segment>>) {
     }
 }
 
-/// The segments in a folder, in order.
-fn list(dir: &Path) -> io::Result<VecDeque<Arc<Segment>>> {
-    let entries = match fs::read_dir(dir) {
+/// Lists the segments in the directory of a log, in order.
+fn list(log: &EventLog) -> io::Result<VecDeque<Arc<Segment>>> {
+    let entries = match fs::read_dir(&log.dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries?.collect::<io::Result<_>>()?,
     };
@@ -455,7 +496,7 @@ fn list(dir: &Path) -> io::Result<VecDeque<Arc<Segment>>> {
         let (address, rest) = name.to_str()?.split_once('-')?;
         let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
         let start = Start { address: address.parse().ok()?, after: after.parse().ok()? };
-        Some(Segment::new(dir, start, pinned.parse().ok()?))
+        Some(Segment::new(log, start, pinned.parse().ok()?))
     };
     let mut segments: Vec<_> = entries.iter().filter_map(parse).collect();
     segments.sort_by_key(|segment| segment.start);

@@ -39,7 +39,8 @@ pub(crate) fn row(bytes: &[u8]) {
     let (row, previous) = rest.split_at(rest.len() / 2);
     let mut record = Vec::new();
     Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
-    let values = super::values::ValueLog::new("none".as_ref()).current();
+    let marks = crate::storage::corruption::CorruptionMarks::in_memory("none".as_ref());
+    let values = super::values::ValueLog::new("none".as_ref(), marks.into()).current();
     for record in [Bytes::from(record), Bytes::copy_from_slice(bytes)] {
         records(&record, 0).flatten().for_each(|parsed| drop(parsed.event(&record, &values)));
     }

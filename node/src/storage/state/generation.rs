@@ -21,7 +21,8 @@ use muster_cluster::world;
 use super::engine::Engine;
 use super::key_count::KeyCount;
 use super::rows::APPLIED;
-use super::{REPLACE, StateError, applied, intact};
+use super::{StateError, applied, intact};
+use crate::storage::corruption::ASK_DOCTOR;
 use crate::storage::log::{create_dir, sync_dir};
 use crate::storage::{OpenError, Position, exists, lock};
 
@@ -127,7 +128,7 @@ impl Generation {
 
     /// The error for a row that cannot be parsed.
     pub(super) fn unreadable(&self, row: &[u8]) -> StateError {
-        StateError(format!("{}: the row `{}` cannot be read; {REPLACE}", self.dir.display(), row.escape_ascii()))
+        StateError(format!("{}: the row `{}` cannot be read; {ASK_DOCTOR}", self.dir.display(), row.escape_ascii()))
     }
 
     /// Syncs the names of all files. Some file systems free the space of deleted files only with this.

@@ -20,6 +20,7 @@ use muster_ring_core::Layout;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
+use super::corruption::ASK_DOCTOR;
 use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, Format, OpenError, Position};
 use crate::model::backup::Item;
@@ -69,11 +70,6 @@ use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, Applied};
 use sessions::Sessions;
 pub(super) use values::{LiveValues, Search, SequentialReader, Stub, ValueReceiver};
-
-/// The advice for a state that cannot be read.
-pub const REPLACE: &str = "check the disk, put this data dir aside and start with an empty one, and with --join \
-     unless a registry is named: the others send the data anew. Where there are no others, keep it: it may be the only \
-     copy";
 
 /// The state. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -126,7 +122,7 @@ pub struct StateError(pub String);
 
 impl StateError {
     pub(super) fn damaged_history() -> Self {
-        Self("the history of this node is damaged; `muster compact --all` drops it".to_owned())
+        Self(format!("the history of this node is inconsistent; {ASK_DOCTOR}"))
     }
 }
 
@@ -510,8 +506,14 @@ impl State {
         self.generation().engine().is_ok_and(Engine::ran_out)
     }
 
-    pub(super) fn damaged_value(&self) -> Option<StateError> {
-        self.generation().engine().ok()?.values().damage()
+    pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
+        self.generation().engine().map(|engine| engine.marks().files()).unwrap_or_default()
+    }
+
+    pub(super) fn recheck_marks(&self) {
+        if let Ok(engine) = self.generation().engine() {
+            engine.recheck_marks();
+        }
     }
 
     /// Bytes of the tables and the value log, without the values that count for the history.

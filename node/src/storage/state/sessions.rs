@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
+use super::StateError;
 use super::generation::Generation;
 use super::rows::{self, SESSION};
-use super::{REPLACE, StateError};
 use crate::model::Outcome;
 use crate::model::idempotency::REMEMBERED_MS;
 use crate::model::session::{Past, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::storage::corruption::ASK_DOCTOR;
 
 /// Writes of a row.
 const NUMBERS: u64 = 32;
@@ -57,7 +58,7 @@ impl Sessions {
         for row in generation.engine()?.snapshot().prefix(&[SESSION]) {
             let (row, value) = row?;
             let unreadable =
-                || StateError(format!("{}: a session cannot be read; {REPLACE}", generation.dir.display()));
+                || StateError(format!("{}: a session cannot be read; {ASK_DOCTOR}", generation.dir.display()));
             let (id, at) = rows::parse_session_row(&row).ok_or_else(unreadable)?;
             let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
             let (settled_below, stamp_ms, outcomes) = start;

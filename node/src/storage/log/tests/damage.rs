@@ -60,7 +60,7 @@ fn every_flipped_bit_below_the_last_sync_is_refused() {
         match Log::open(dir.path(), &options()) {
             Err(OpenError::Damaged(line)) => {
                 assert!(line.contains(".seg") || line.contains("missing"), "{line}");
-                assert!(line.contains("put this data dir aside") && !line.contains('\n'), "{line}");
+                assert!(line.contains("never delete it") && !line.contains('\n'), "{line}");
             }
             // A flipped bit of padding changes nothing.
             Ok(log) => assert_eq!(all(&log), expected, "byte {at}"),

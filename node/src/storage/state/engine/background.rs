@@ -14,11 +14,12 @@ use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::storage::Position;
+use crate::storage::corruption::{self, ASK_DOCTOR, CorruptionMarks, Subject, data_loss};
+use crate::storage::state::StateError;
 use crate::storage::state::event_log::EventLog;
 use crate::storage::state::pace::Pace;
 use crate::storage::state::values::ValueLog;
 use crate::storage::state::view::{Memtable, Tables, View};
-use crate::storage::state::{REPLACE, StateError};
 
 /// 2 MiB, the smallest memtable. A node with little data keeps little memory.
 const MIN_MEMTABLE: u64 = 2 << 20;
@@ -67,6 +68,7 @@ pub(super) struct EngineShared {
     pub(super) pace: Arc<Pace>,
     pub(super) events: Arc<EventLog>,
     pub(super) values: ValueLog,
+    pub(super) marks: Arc<CorruptionMarks>,
     pub(super) status: Mutex<Status>,
     /// Notified of every change of `status.changes`, and at the end.
     pub(super) changed: Condvar,
@@ -250,6 +252,7 @@ impl EngineShared {
     /// After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
     pub(super) fn step(&self, step: impl FnOnce() -> lsm_tree::Result<bool>) -> Result<bool, StateError> {
         let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
+        let done = done.map_err(|error| self.read_error(&error));
         let mut status = self.status.lock();
         match done {
             Ok(false) => Ok(false),
@@ -258,7 +261,6 @@ impl EngineShared {
                 Ok(true)
             }
             Err(error) => {
-                let error = self.error(&error);
                 self.note_change(&mut status);
                 Err(status.failed.get_or_insert(error).clone())
             }
@@ -277,6 +279,24 @@ impl EngineShared {
         MutexGuard::unlocked(status, || while self.step(|| Ok(self.flush()? || self.merge_some()?)) == Ok(true) {});
     }
 
+    /// Like [`Self::error`], for work that reads tables. Marks the tables if the error shows corruption.
+    pub(super) fn read_error(&self, error: &lsm_tree::Error) -> StateError {
+        let is_corruption = match error {
+            lsm_tree::Error::Io(error) => data_loss(error).is_some(),
+            _ => true,
+        };
+        if !is_corruption {
+            return self.error(error);
+        }
+        let tables = self.dir.join("tables");
+        let reason = format!("a table cannot be read ({error:?})");
+        // Finding the table means reading all tables, so that is not repeated while a corrupt table is known.
+        if self.marks.subjects().iter().any(|subject| matches!(subject, Subject::Table { .. })) {
+            return corruption::error(&tables, &reason);
+        }
+        self.marks.report(Subject::AnyTable, &tables, &reason)
+    }
+
     pub(super) fn error(&self, error: &lsm_tree::Error) -> StateError {
         let what_to_do = match error {
             lsm_tree::Error::Io(error) => {
@@ -286,7 +306,7 @@ impl EngineShared {
                 }
                 format!("{cause}, then restart the node")
             }
-            _ => REPLACE.to_owned(),
+            _ => ASK_DOCTOR.to_owned(),
         };
         StateError(format!("{}: the state engine failed: {error:?}; {what_to_do}", self.dir.display()))
     }

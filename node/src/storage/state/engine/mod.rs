@@ -14,6 +14,7 @@
 
 mod background;
 mod snapshot;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,6 +37,7 @@ use super::event_log::{EventLog, Start};
 use super::pace::{Merges, Pace};
 use super::values::{self, ValueLog};
 use super::view::{Memtable, Tables, View};
+use crate::storage::corruption::CorruptionMarks;
 use crate::storage::{OpenError, Position};
 
 /// An eighth of the cache is for blocks of tables, which listings and misses read. The rest is for rows.
@@ -58,7 +60,8 @@ impl Engine {
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let numbers = SequenceNumberCounter::default();
         let pace = Pace::new(dir.join("tables"));
-        let events = Arc::new(EventLog::new(dir.join("history")));
+        let marks = Arc::new(CorruptionMarks::open(dir)?);
+        let events = Arc::new(EventLog::new(dir.join("history"), marks.clone()));
         // Merged and ingested tables split their index and filter into blocks of 4 KiB. A whole filter can exceed the
         // cache, and each lookup would then read it again.
         let split = || PinningPolicy::new([false, true]);
@@ -94,7 +97,8 @@ impl Engine {
             numbers,
             pace,
             events,
-            values: ValueLog::new(&dir.join("values")),
+            values: ValueLog::new(&dir.join("values"), marks.clone()),
+            marks,
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
@@ -137,7 +141,7 @@ impl Engine {
         let tables = status.view.tables.clone();
         let values = self.values().current();
         drop(status);
-        let stored = in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.error(error))?;
+        let stored = in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.shared.read_error(&error))?;
         stored.map(|stored| values.resolve(stored)).transpose()
     }
 
@@ -150,7 +154,7 @@ impl Engine {
             }
             status.view.tables.clone()
         };
-        (tables.get)(row).map_err(|error| self.shared.error(&error))
+        (tables.get)(row).map_err(|error| self.shared.read_error(&error))
     }
 
     /// Whether [`Self::get`] would read a file for this row.
@@ -375,6 +379,7 @@ impl Drop for Engine {
                 log::error!("{}: a thread of the state engine panicked", self.shared.dir.display());
             }
         }
+        self.shared.marks.close();
     }
 }
 

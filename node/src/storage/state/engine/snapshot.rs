@@ -23,7 +23,7 @@ pub(in crate::storage) struct Snapshot {
 
 impl Snapshot {
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
-        self.view.get(row).map_err(|error| self.shared.error(&error))
+        self.view.get(row).map_err(|error| self.shared.read_error(&error))
     }
 
     /// The address after its last value in the value log.
@@ -64,6 +64,6 @@ impl Iterator for RowIter {
     type Item = Result<(Slice, Slice), StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some(self.rows.next()?.map_err(|error| self.shared.error(&error)))
+        Some(self.rows.next()?.map_err(|error| self.shared.read_error(&error)))
     }
 }

@@ -66,7 +66,7 @@ fn a_failed_flush_is_reported_with_its_cause_and_reads_go_on() {
     assert_eq!((state.persisted_position(), state.ran_out_of_space()), (None, false));
     assert_eq!(state.get(b"k").unwrap().0.unwrap().value, "v");
     let said = |error: lsm_tree::Error| engine.error(error).to_string();
-    assert!(said(lsm_tree::Error::Unrecoverable).contains("an empty one"));
+    assert!(said(lsm_tree::Error::Unrecoverable).contains("muster doctor"));
     assert!(!state.ran_out_of_space());
     said(std::io::Error::from(std::io::ErrorKind::StorageFull).into());
     assert!(state.ran_out_of_space());

@@ -11,6 +11,7 @@ use crate::model::{
 };
 
 mod authors;
+mod corruption;
 mod engine;
 mod history;
 mod model;

@@ -20,14 +20,14 @@ fn upgrade(state: &State) {
     write(state, ClusterOperation::RaiseVersion(ClusterVersion::NEWEST));
 }
 
-fn fill(state: &State, keys: impl Iterator<Item = u64>) {
+pub(super) fn fill(state: &State, keys: impl Iterator<Item = u64>) {
     for key in keys {
         let revision = state.progress().borrow().revision;
         write(state, put(&format!("k{key:03}"), &format!("{revision:SIZE$}")));
     }
 }
 
-fn filled() -> (TempDir, State) {
+pub(super) fn filled() -> (TempDir, State) {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
     upgrade(&state);
@@ -35,7 +35,7 @@ fn filled() -> (TempDir, State) {
     (dir, state)
 }
 
-fn compact(state: &State) {
+pub(super) fn compact(state: &State) {
     let revision = state.progress().borrow().revision;
     write(state, Operation::Compact(revision));
     let now = *state.progress().borrow();

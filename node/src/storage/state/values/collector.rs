@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::file::{Packer, ValueFile};
 use super::{FILE, LiveValues, Pointer, Search, ValueLog};
+use crate::storage::corruption::Subject;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskState, OpenError};
 
@@ -36,6 +37,7 @@ struct Inputs {
     history_start: u64,
     lingering_bytes: u64,
     pressure: Pressure,
+    corrupt_values: usize,
 }
 
 /// How urgently the disk needs space.
@@ -73,6 +75,8 @@ impl Pressure {
 struct Group {
     files: Vec<Arc<ValueFile>>,
     live: Vec<Pointer>,
+    /// Packing it drops a corrupt value that nothing needs, and so clears a mark.
+    has_corrupt_garbage: bool,
 }
 
 fn bytes_of(pointers: &[Pointer]) -> u64 {
@@ -116,6 +120,7 @@ impl Engine {
             history_start: self.events().contents().start(),
             lingering_bytes: log.lingering_bytes(),
             pressure,
+            corrupt_values: self.corrupt_addresses().len(),
         };
         let mut last = log.last_collection.lock();
         let is_due = last.is_none_or(|last| {
@@ -146,7 +151,7 @@ impl Engine {
         let pack = |group: Group| {
             let live_bytes = bytes_of(&group.live);
             let is_worthwhile = match &group.files[..] {
-                [only] => pressure.is_wasteful(only.bytes(), live_bytes),
+                [only] => group.has_corrupt_garbage || pressure.is_wasteful(only.bytes(), live_bytes),
                 _ => true,
             };
             if is_worthwhile && live_bytes <= room.saturating_sub(log.lingering_bytes()) {
@@ -155,20 +160,37 @@ impl Engine {
                 Ok(())
             }
         };
+        let corrupt = self.corrupt_addresses();
         let mut group = Group::default();
         for file in files {
             let Some(live) = marks.before(file.end())? else { return Ok(marks.took) };
-            let is_wanted = pressure.is_wasteful(file.bytes(), bytes_of(&live)) || file.bytes() < FILE / 4;
+            let has_corrupt_garbage = corrupt.iter().any(|address| {
+                (file.start..file.end()).contains(address) && !live.iter().any(|pointer| pointer.address == *address)
+            });
+            let is_wanted =
+                has_corrupt_garbage || pressure.is_wasteful(file.bytes(), bytes_of(&live)) || file.bytes() < FILE / 4;
             if !is_wanted || bytes_of(&group.live) + bytes_of(&live) > FILE {
                 pack(std::mem::take(&mut group))?;
             }
             if is_wanted {
                 group.files.push(file);
                 group.live.extend(live);
+                group.has_corrupt_garbage |= has_corrupt_garbage;
             }
         }
         pack(group)?;
         Ok(marks.took)
+    }
+
+    /// Returns the addresses of the values that are marked as corrupt.
+    fn corrupt_addresses(&self) -> Vec<u64> {
+        let mut addresses = Vec::new();
+        for subject in self.marks().subjects() {
+            if let Subject::Value { address, .. } = subject {
+                addresses.push(address);
+            }
+        }
+        addresses
     }
 }
 
@@ -188,14 +210,14 @@ impl ValueLog {
     }
 
     /// Replaces files by one with their live values. A crash leaves the old files, the new one, or all of them.
-    fn pack(&self, Group { files, live }: Group) -> Result<(), StateError> {
+    fn pack(&self, Group { files, live, .. }: Group) -> Result<(), StateError> {
         let Some((first, last)) = files.first().zip(files.last()) else { return Ok(()) };
         let failed = |error| StateError::from(OpenError::io("write to", &self.dir, error));
         let mut reader = self.current().in_order();
         let mut packer = Packer::create(&self.dir, first.start).map_err(failed)?;
         for pointer in live {
-            // A damaged value must not keep the disk full. Its readers will still notice the damage.
-            packer.add(pointer.address, &reader.read_unchecked(pointer)?).map_err(failed)?;
+            // A corrupt value must not keep the disk full. Its mark follows it into the new file.
+            packer.add(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
         }
         let packed = packer.finish(last.end()).map_err(failed)?;
         self.sync_names().inspect_err(|_| packed.doom()).map_err(failed)?;

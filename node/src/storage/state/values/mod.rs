@@ -40,9 +40,9 @@ use self::file::{Packer, UNFINISHED, ValueFile};
 pub(in crate::storage) use self::live::{LiveValues, Search};
 pub(in crate::storage) use self::reader::{SequentialReader, Values};
 pub(in crate::storage) use self::stub::{Pointer, Stub, separated_len, whole_len};
-use super::StateError;
 use crate::model::ClusterVersion;
 use crate::storage::OpenError;
+use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir, sync_dir};
 
 /// The row with the address after the last value.
@@ -98,11 +98,11 @@ struct Tail {
 
 impl ValueLog {
     /// An empty log. Its folder is created with the first value.
-    pub(super) fn new(dir: &Path) -> Self {
+    pub(super) fn new(dir: &Path, marks: Arc<CorruptionMarks>) -> Self {
         Self {
             dir: dir.into(),
             is_enabled: AtomicBool::new(false),
-            current: Mutex::new(Values { dir: dir.into(), files: Default::default(), damage: Arc::default() }),
+            current: Mutex::new(Values { dir: dir.into(), files: Default::default(), marks }),
             tail: Mutex::default(),
             syncing: Mutex::default(),
             unsynced_bytes: AtomicU64::new(0),
@@ -260,11 +260,6 @@ impl ValueLog {
     /// The files as they are now.
     pub(in crate::storage) fn current(&self) -> Values {
         self.current.lock().clone()
-    }
-
-    /// The first damaged value that was read since the log was opened.
-    pub(in crate::storage) fn damage(&self) -> Option<StateError> {
-        self.current.lock().damage.get().cloned()
     }
 
     /// Bytes of all values, including garbage.

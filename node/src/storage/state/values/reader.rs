@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -12,6 +12,7 @@ use imbl::OrdMap;
 use super::file::{BUFFER, ValueFile};
 use super::{Pointer, Stub};
 use crate::storage::OpenError;
+use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss};
 use crate::storage::state::StateError;
 
 /// The files of the value log at one moment. They are not deleted while a clone exists.
@@ -20,20 +21,32 @@ pub(in crate::storage) struct Values {
     pub(super) dir: Arc<Path>,
     /// By their first addresses.
     pub(super) files: OrdMap<u64, Arc<ValueFile>>,
-    /// The first damage that any reader has met. No merge reads the values, so the engine would not notice it.
-    pub(super) damage: Arc<OnceLock<StateError>>,
+    pub(super) marks: Arc<CorruptionMarks>,
 }
 
 impl Values {
     /// The whole row, however it is stored. Blocks if it is a stub.
     pub(in crate::storage) fn resolve(&self, stored: Bytes) -> Result<Bytes, StateError> {
         let Some(Stub { pointer, .. }) = Stub::parse(&stored) else { return Ok(stored) };
+        self.read(pointer).map(Bytes::from)
+    }
+
+    /// Reads a marked value again. Blocks.
+    pub(in crate::storage) fn recheck(&self, pointer: Pointer) -> Verdict {
+        match self.locate(pointer) {
+            Ok((file, _)) if self.read(pointer).is_err() => Verdict::KeepIn(file.path.clone()),
+            // If no file has the value, the collector has dropped it.
+            Ok(_) | Err(_) => Verdict::Clear,
+        }
+    }
+
+    fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.locate(pointer)?;
         let mut value = vec![0; pointer.length as usize];
         let read = File::open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
-        read.map_err(|error| unreadable(file, error))?;
+        read.map_err(|error| self.unreadable(file, pointer, error))?;
         self.verify(pointer, &value)?;
-        Ok(value.into())
+        Ok(value)
     }
 
     /// A reader for many values in the order of their addresses.
@@ -44,7 +57,9 @@ impl Values {
     fn locate(&self, pointer: Pointer) -> Result<(&ValueFile, u64), StateError> {
         let found =
             self.files.get_prev(&pointer.address).and_then(|(_, file)| Some((&**file, file.offset_of(pointer)?)));
-        found.ok_or_else(|| OpenError::damaged(&self.dir, pointer.address, "a value is missing").into())
+        found.ok_or_else(|| {
+            corruption::error(&self.dir, &format!("no file has the value at address {}", pointer.address))
+        })
     }
 
     fn verify(&self, pointer: Pointer, value: &[u8]) -> Result<(), StateError> {
@@ -52,11 +67,19 @@ impl Values {
             return Ok(());
         }
         let (file, offset) = self.locate(pointer)?;
-        let error = StateError::from(OpenError::damaged(&file.path, offset, "a value does not fit its checksum"));
-        if self.damage.set(error.clone()).is_ok() {
-            log::error!("{error}");
+        Err(self.report(file, pointer, &format!("the value at byte {offset} does not match its checksum")))
+    }
+
+    fn unreadable(&self, file: &ValueFile, pointer: Pointer, error: io::Error) -> StateError {
+        match data_loss(&error) {
+            Some(reason) => self.report(file, pointer, reason),
+            None => OpenError::io("read", &file.path, error).into(),
         }
-        Err(error)
+    }
+
+    fn report(&self, file: &ValueFile, pointer: Pointer, reason: &str) -> StateError {
+        let Pointer { address, length, checksum } = pointer;
+        self.marks.report(Subject::Value { address, length, checksum }, &file.path, reason)
     }
 }
 
@@ -80,9 +103,16 @@ impl SequentialReader {
         Ok(value)
     }
 
-    pub(super) fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
+    /// Reads a value even if it does not match its checksum. Its file is marked then.
+    pub(super) fn read_even_if_corrupt(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
+        let value = self.read_unchecked(pointer)?;
+        let _: Result<_, _> = self.values.verify(pointer, &value);
+        Ok(value)
+    }
+
+    fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.values.locate(pointer)?;
-        let failed = |error| unreadable(file, error);
+        let failed = |error| self.values.unreadable(file, pointer, error);
         let mut open = match self.open.take() {
             Some(open) if open.start == file.start => open,
             _ => {
@@ -97,8 +127,4 @@ impl SequentialReader {
         self.open = Some(open);
         Ok(value)
     }
-}
-
-fn unreadable(file: &ValueFile, error: io::Error) -> StateError {
-    OpenError::io("read", &file.path, error).into()
 }

@@ -19,7 +19,7 @@ const MARK: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
 pub(in crate::storage) struct Pointer {
     pub(in crate::storage) address: u64,
     pub(in crate::storage) length: u32,
-    pub(super) checksum: u32,
+    pub(in crate::storage) checksum: u32,
 }
 
 /// A parsed stub.

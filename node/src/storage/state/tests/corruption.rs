@@ -1,0 +1,200 @@
+//! Reads mark corrupt files. The marks survive a restart, and clear when the files verify or are no longer in use.
+
+use super::values::{compact, fill, filled};
+use super::*;
+use crate::model::Cursor;
+use crate::storage::corruption::Subject;
+
+fn marked(state: &State) -> Vec<PathBuf> {
+    state.corrupt_files().into_iter().map(|(path, _)| path).collect()
+}
+
+fn marked_after_recheck(state: &State) -> Vec<PathBuf> {
+    state.recheck_marks();
+    marked(state)
+}
+
+/// A closed state with tables, values and history. Opening it gives empty caches.
+fn stored() -> TempDir {
+    let (dir, state) = filled();
+    fill(&state, (0..1).chain(100..400));
+    drop(state);
+    dir
+}
+
+fn first_file(dir: &TempDir, kind: &str) -> PathBuf {
+    files(&dir.path().join("1").join(kind)).into_iter().min().unwrap().into()
+}
+
+fn flip(path: &Path, offset: usize) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[offset] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+fn send_snapshot(from: &State, to: &State) -> Result<(), StateError> {
+    let mut reader = from.view()?.reader()?;
+    let mut writer = to.receive_snapshot()?;
+    while let Some(frame) = reader.next_frame()? {
+        writer.write_frame(&frame)?;
+    }
+    to.install(writer.finish()?)
+}
+
+/// Reads the tables, the values and the history.
+fn read_everything(state: &State) -> Result<(), StateError> {
+    let mut reader = state.view()?.reader()?;
+    while reader.next_frame()?.is_some() {}
+    Ok(())
+}
+
+#[test]
+fn a_flipped_bit_is_marked_across_restarts_until_the_file_verifies() {
+    for kind in ["values", "history", "tables"] {
+        let dir = stored();
+        let file = first_file(&dir, kind);
+        let state = open(&dir);
+        // A start reads the first and the last rows of a table, but not the keys between them.
+        let offset = if kind == "tables" { file.metadata().unwrap().len() as usize / 2 } else { 100 };
+        flip(&file, offset);
+        assert!(marked(&state).is_empty());
+        let error = read_everything(&state).unwrap_err().0;
+        assert!(error.contains("is corrupt") && error.contains("muster doctor"), "{error}");
+        assert_eq!(marked(&state).len(), 1, "{kind}");
+        let copy = crashed_copy(&dir);
+        assert_eq!(marked(&open(&copy)).len(), 1, "{kind} after a crash");
+        assert_eq!(marked_after_recheck(&state), [file.clone()]);
+        assert!(read_everything(&state).is_err());
+        assert_eq!(marked(&state), [file.clone()], "a second read adds no mark");
+        drop(state);
+
+        let state = open(&dir);
+        assert_eq!(marked_after_recheck(&state), [file.clone()]);
+        flip(&file, offset);
+        assert!(marked_after_recheck(&state).is_empty(), "{kind}");
+        drop(state);
+        assert!(marked(&open(&dir)).is_empty(), "{kind}");
+    }
+}
+
+#[test]
+fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
+    for kind in ["values", "history"] {
+        let dir = stored();
+        let file = first_file(&dir, kind);
+        let bytes = fs::read(&file).unwrap();
+        let state = open(&dir);
+        let watch = || state.events(&Keys::ALL, Cursor::at(2).into());
+
+        fs::remove_file(&file).unwrap();
+        fs::create_dir(&file).unwrap();
+        assert!(watch().is_err());
+        assert!(marked(&state).is_empty(), "{kind}: EISDIR stands for a transient error");
+
+        fs::remove_dir(&file).unwrap();
+        assert!(watch().is_err());
+        assert_eq!(state.corrupt_files(), [(file.clone(), "the file is missing".to_owned())]);
+        fs::create_dir(&file).unwrap();
+        assert_eq!(marked_after_recheck(&state), [file.clone()], "an I/O error clears no mark");
+        fs::remove_dir(&file).unwrap();
+        fs::write(&file, &bytes).unwrap();
+        assert!(marked_after_recheck(&state).is_empty());
+
+        fs::write(&file, &bytes[..10]).unwrap();
+        assert!(watch().is_err());
+        assert_eq!(state.corrupt_files(), [(file, "the file is truncated".to_owned())]);
+    }
+}
+
+#[test]
+fn a_merge_marks_a_corrupt_table() {
+    let dir = stored();
+    let file = first_file(&dir, "tables");
+    let state = open(&dir);
+    fill(&state, 0..1);
+    state.persist().unwrap();
+    flip(&file, 100);
+    assert!(state.generation().collect_garbage(u64::MAX).is_err());
+    assert_eq!(marked_after_recheck(&state), [file]);
+}
+
+#[test]
+fn flushed_merged_and_received_tables_verify() {
+    let (_dir, state) = filled();
+    let other_dir = tempfile::tempdir().unwrap();
+    let other = open(&other_dir);
+    send_snapshot(&state, &other).unwrap();
+    for round in 0..3 {
+        fill(&state, 0..10);
+        state.persist().unwrap();
+        if round == 1 {
+            assert!(state.generation().collect_garbage(u64::MAX).unwrap());
+        }
+    }
+    for state in [&state, &other] {
+        let generation = state.generation();
+        generation.engine().unwrap().marks().report(Subject::AnyTable, &generation.dir, "a false alarm");
+        assert!(marked_after_recheck(state).is_empty());
+    }
+}
+
+#[test]
+fn a_mark_follows_a_value_through_the_collector_until_the_value_is_garbage() {
+    let (dir, state) = filled();
+    // Of the first file, only the first value stays live.
+    fill(&state, 1..100);
+    compact(&state);
+    let file = first_file(&dir, "values");
+    flip(&file, 100);
+    state.maintain_values(roomy_disk()).unwrap();
+    let packed = first_file(&dir, "values");
+    assert_ne!(packed, file);
+    assert_eq!(marked_after_recheck(&state), [packed], "only the collector has read the value");
+
+    fill(&state, [0].into_iter().chain(100..400));
+    compact(&state);
+    state.maintain_values(roomy_disk()).unwrap();
+    assert!(marked_after_recheck(&state).is_empty());
+}
+
+#[test]
+fn a_compaction_clears_the_marks_of_data_that_only_the_history_needs() {
+    for kind in ["values", "history"] {
+        // The first value was overwritten, and the others in its file are live.
+        let dir = stored();
+        let state = open(&dir);
+        flip(&first_file(&dir, kind), 100);
+        assert!(read_everything(&state).is_err());
+        fill(&state, 100..400);
+        compact(&state);
+        state.maintain_values(roomy_disk()).unwrap();
+        assert!(marked_after_recheck(&state).is_empty(), "{kind}");
+        read_everything(&state).unwrap();
+    }
+}
+
+#[test]
+fn an_installed_snapshot_clears_all_marks() {
+    let dir = stored();
+    let state = open(&dir);
+    flip(&first_file(&dir, "values"), 100);
+    assert!(read_everything(&state).is_err());
+    let (_other_dir, healthy) = filled();
+    send_snapshot(&healthy, &state).unwrap();
+    assert!(marked(&state).is_empty());
+}
+
+#[test]
+fn a_reader_that_races_with_compaction_and_collection_sets_no_mark() {
+    let (_dir, state) = filled();
+    state.persist().unwrap();
+    let mut reader = state.view().unwrap().reader().unwrap();
+    for _ in 0..3 {
+        fill(&state, 0..100);
+        compact(&state);
+    }
+    state.maintain_values(roomy_disk()).unwrap();
+    assert!(state.generation().collect_garbage(u64::MAX).unwrap());
+    while reader.next_frame().unwrap().is_some() {}
+    assert!(marked(&state).is_empty());
+}
