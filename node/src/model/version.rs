@@ -32,10 +32,12 @@ impl ClusterVersion {
     pub const V3_7: Self = Self(3);
     /// Release 3.8: the log has times of day, and nodes send the ring to backups.
     pub const V3_8: Self = Self(4);
+    /// Release 4.0.
+    pub const V4_0: Self = Self(5);
     /// The version that every peer must know. This release cannot write the entries of an older one.
     pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
-    pub const NEWEST: Self = Self::V3_8;
+    pub const NEWEST: Self = Self::V4_0;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 
