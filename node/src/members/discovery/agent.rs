@@ -12,6 +12,7 @@ use muster_client::Error;
 use muster_client::http::{Credentials, Registry};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
@@ -19,6 +20,9 @@ use uuid::Uuid;
 use super::pace::Pace;
 use super::standing::{Said, Standing, Word, weigh};
 use crate::members::route;
+
+/// A new cluster has no registered member for a moment, and so has a cluster whose nodes all restart.
+const DESERTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The latest answers of all registries together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -35,6 +39,8 @@ pub struct Picture {
     pub own: Option<Uuid>,
     /// Clusters that were recovered as that one.
     pub replaced: Vec<Uuid>,
+    /// Whether this node has waited for 15 s for a cluster of which no member is registered.
+    pub is_deserted: bool,
     /// The flags of `muster` that name these registries and this cluster.
     pub command_flags: String,
 }
@@ -74,15 +80,12 @@ impl Picture {
             Standing::Silent(registry) => format!("no cluster yet; waiting for {registry}"),
             Standing::Waiting(reason) => format!("no cluster yet; {reason}"),
             Standing::Offered => "no cluster yet; this node may found it".to_owned(),
-            Standing::Cluster(id) if self.own.is_none() && self.seeds.iter().all(|seed| seed.cluster_id.is_none()) => {
-                format!(
-                    "the registries know cluster {id}, but no member yet that could let this node in. That is normal \
-                     for a moment in a new cluster. If it lasts, start the nodes of that cluster. If they are gone for \
-                     good, start over with an empty cluster: \
-                     run `muster registry {} --forget {id}` where this node runs",
-                    self.command_flags
-                )
-            }
+            Standing::Cluster(id) if self.is_deserted => format!(
+                "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
+                 their data is lost for good, start over with an empty cluster: run `muster registry {} --forget {id}` \
+                 where this node runs",
+                self.command_flags
+            ),
             Standing::Cluster(id) if self.own.is_none() => {
                 format!("the registries know cluster {id}; this node waits until a member lets it in")
             }
@@ -121,6 +124,7 @@ impl Drop for AgentShared {
 struct Ears {
     registries: Vec<Said>,
     picture: watch::Sender<Picture>,
+    without_members_since: Option<Instant>,
 }
 
 impl Discovery {
@@ -153,7 +157,7 @@ impl Discovery {
             end: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        let ears = Arc::new(Mutex::new(Ears { registries: unheard, picture }));
+        let ears = Arc::new(Mutex::new(Ears { registries: unheard, picture, without_members_since: None }));
         for (at, registry) in shared.registries.iter().enumerate() {
             let agent = Agent {
                 at,
@@ -289,7 +293,15 @@ impl Agent {
             (Word::Untried | Word::Said(_) | Word::Silent(_), _) => {}
         }
         ears.registries[self.at].1 = word;
-        let picture = Picture { replaced: replaced.to_vec(), ..draw(&ears.registries, own, &ears.picture.borrow()) };
+        let mut picture =
+            Picture { replaced: replaced.to_vec(), ..draw(&ears.registries, own, &ears.picture.borrow()) };
+        let has_member = own.is_some() || picture.seeds.iter().any(|seed| seed.cluster_id.is_some());
+        if matches!(picture.standing, Standing::Cluster(_)) && !has_member {
+            picture.is_deserted =
+                ears.without_members_since.get_or_insert_with(Instant::now).elapsed() >= DESERTED_AFTER;
+        } else {
+            ears.without_members_since = None;
+        }
         ears.picture.send_if_modified(|current| {
             if *current == picture {
                 return false;
@@ -351,6 +363,7 @@ fn draw(registries: &[Said], own: Option<Uuid>, before: &Picture) -> Picture {
         answering,
         own,
         replaced: Vec::new(),
+        is_deserted: false,
         command_flags: before.command_flags.clone(),
     }
 }
