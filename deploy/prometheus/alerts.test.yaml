@@ -114,3 +114,19 @@ tests:
       - expr: *firing
         eval_time: 40m
         exp_samples: [*no-leader, {labels: '{alertname="MusterAuthFailures"}', value: 1}]
+
+  - name: a short lag is quiet, and lasting faults are not
+    interval: 1m
+    input_series:
+      - {series: 'muster_fault{job="muster", instance="a", kind="lag"}', values: 1 1 0 1x10}
+      - {series: 'muster_fault{job="muster", instance="b", kind="corruption"}', values: 0x4 1x8}
+      - {series: 'muster_fault{job="muster", instance="c", kind="clock"}', values: 0x4 1x8}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - *no-leader
+          - {labels: '{alertname="MusterNodeLagging", instance="a"}', value: 1}
+          - {labels: '{alertname="MusterDataCorrupt", instance="b"}', value: 1}
+          - {labels: '{alertname="MusterClockOffset", instance="c"}', value: 1}

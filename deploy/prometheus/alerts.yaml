@@ -18,7 +18,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          description: Read the node's log and start it again. If its disk is lost, run `muster remove` and start an empty node.
+          description: Read the node's log and start it again. If its disk is lost, start an empty node, which replaces it.
 
       # Remove this rule for a cluster of one or two nodes, where it always fires.
       - alert: MusterNoFailureTolerated
@@ -26,8 +26,31 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} stops taking writes if one more voter fails."
-          description: Pause all maintenance. Find the missing voter with `muster members`, and start or replace it.
+          summary: "{{ $labels.job }} stops taking writes if one more node fails."
+          description: Pause all maintenance. `muster doctor` names the node that is down or unhealthy.
+
+      - alert: MusterNodeLagging
+        expr: muster_fault{kind="lag"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is far behind the leader."
+          description: It does not count as a spare. `muster doctor` names the cause.
+
+      - alert: MusterDataCorrupt
+        expr: muster_fault{kind="corruption"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found a corrupt file."
+          description: Keep its data directory, and run `muster doctor`, which says when the node can be replaced.
+
+      - alert: MusterClockOffset
+        expr: muster_fault{kind="clock"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is far from the majority's."
+          description: It refuses ring writes with a TTL. Check the time synchronization of its machine.
 
       - alert: MusterFrequentElections
         expr: max by (job) (changes(muster_raft_term[15m])) > 5

@@ -11,9 +11,11 @@
 //! - [`flags`]: the flags.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - [`memory`]: fits caches and budgets to the memory limit.
+//! - `clock`: the cluster's wall-clock time, which one wrong clock does not change.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 
 mod api;
+mod clock;
 pub mod flags;
 #[cfg(test)]
 mod fuzz;

@@ -109,14 +109,26 @@ fn the_configuration_is_read_and_set() {
     let config = |body: &[u8]| serde_json::from_slice::<Config>(body).unwrap();
     assert_eq!(
         config(&node.get("/cluster/config").body),
-        Config { voters: 3, replace_after: "5m".to_owned(), history_keep: "1h".into(), history_size: "8GiB".into() }
+        Config {
+            voters: 3,
+            min_voters: Some(3),
+            replace_after: "5m".to_owned(),
+            history_keep: "1h".into(),
+            history_size: "8GiB".into()
+        }
     );
     let set = node.put("/cluster/config/voters", r#"{"value":"7"}"#);
     assert_eq!((set.status, config(&set.body).voters), (200, 7));
     assert_eq!(node.put("/cluster/config/replace_after", r#"{"value":"90s"}"#).status, 200);
     assert_eq!(
         config(&node.get("/cluster/config").body),
-        Config { voters: 7, replace_after: "90s".to_owned(), history_keep: "1h".into(), history_size: "8GiB".into() }
+        Config {
+            voters: 7,
+            min_voters: Some(3),
+            replace_after: "90s".to_owned(),
+            history_keep: "1h".into(),
+            history_size: "8GiB".into()
+        }
     );
     for (name, body, status) in [
         ("voters", r#"{"value":"0"}"#, 400),

@@ -15,6 +15,7 @@ use crate::output::{self, Format};
   muster config
   muster config voters
   muster config voters 3
+  muster config min-voters 5
   muster config replace-after 10m
   muster config history-keep 24h")]
 pub(crate) struct Config {
@@ -32,6 +33,10 @@ pub(crate) struct Config {
 enum Name {
     /// The number of voting members [default: 5]. Of five voters, two may fail
     Voters,
+    /// Voters that are down keep their votes if fewer than this many would remain [default: 3]. With 5, every write
+    /// is on three disks
+    #[value(alias = "min_voters")]
+    MinVoters,
     /// How long a node must be dead before its data of the ring moves, at least 1s [default: 5m]
     #[value(alias = "replace_after")]
     ReplaceAfter,
@@ -44,7 +49,7 @@ enum Name {
 }
 
 /// The names, in the order of [`Name`].
-const NAMES: [&str; 4] = ["voters", "replace-after", "history-keep", "history-size"];
+const NAMES: [&str; 5] = ["voters", "min-voters", "replace-after", "history-keep", "history-size"];
 
 impl Config {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
@@ -59,7 +64,9 @@ impl Config {
         if format == Format::Json {
             return Ok(output::json(&config)?);
         }
-        let values = [config.voters.to_string(), config.replace_after, config.history_keep, config.history_size];
+        let min_voters = config.min_voters.map_or("-".to_owned(), |count| count.to_string());
+        let values =
+            [config.voters.to_string(), min_voters, config.replace_after, config.history_keep, config.history_size];
         let mut rows = NAMES.into_iter().zip(&values).map(|(name, value)| [name.to_owned(), value.clone()]);
         match (one, format) {
             (Some(name), _) => output::line(&values[name as usize])?,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
+use muster_client::api::health::MemberHealth;
 use muster_doctor::views::{self, NodeView, current, up_elsewhere};
 
 use crate::failure::{Failure, Status as Exit};
@@ -85,6 +86,11 @@ fn overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Resu
     let heading =
         ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "KEYS", "DISK USED", "DISK FREE", "SYNC P99", "VERSION"];
     output::table(heading, &rows, true)?;
+    for member in &shown {
+        for fault in views::faults(views, member.id) {
+            output::line(&output::escaped(format!("{} {}.", member.name, fault.message).as_bytes()))?;
+        }
+    }
     let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
     let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
     if !silent.is_empty() {
@@ -113,6 +119,17 @@ fn summary(members: &Members, answered: &[&Remote]) -> String {
         Some(_) => format!("{leader}; {voters}, {} tolerated now", failures(best.failures_tolerated)),
         None => format!("{leader}; {voters}"),
     }
+}
+
+fn health(health: &MemberHealth) -> String {
+    let mut parts = vec![format!(
+        "lag at most {} and {}",
+        output::ago(Duration::from_millis(health.lag_ms)),
+        output::size(health.lag_bytes)
+    )];
+    parts.extend(health.clock_offset_ms.map(|offset| format!("clock offset {offset:+} ms")));
+    parts.extend(health.faults.iter().map(|fault| output::escaped(fault.message.as_bytes())));
+    parts.join(", ")
 }
 
 fn keys(status: &Remote) -> String {
@@ -196,6 +213,7 @@ fn detail(status: &Remote, members: &[Member], format: Format) -> Result<(), Fai
             ),
         ),
         ("tolerated", failures(status.failures_tolerated)),
+        ("health", status.health_of(status.id).map_or("-".to_owned(), health)),
         (
             "disk",
             format!(

@@ -25,7 +25,7 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(900);
 /// 2 s for one look, as long as the client library gives a node to answer. So the last look is never much older.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// 10 s for a look at which the node asks all others.
-const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A long wait shows its reason every 15 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// 100 ms between looks.
@@ -37,21 +37,23 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// NODE is no member, and with 5 if there is no leader or no node answers.
 #[derive(Debug, Args)]
 #[command(after_help = "Conditions:
-  leader           a node leads
-  leader=NODE      this node leads
-  members=N        exactly N members are alive
-  voters=N         exactly N members vote, all of them are alive, and one leads
-  down=NODE        this member has failed or left
-  safe-to-stop     any one node may stop, and lose its disk; waits 15m by default
-  key=KEY          the key exists
-  key=KEY=VALUE    the key has this value
+  leader              a node leads
+  leader=NODE         this node leads
+  members=N           exactly N members are alive
+  voters=N            exactly N members vote, all of them are alive, and one leads
+  down=NODE           this member has failed or left
+  safe-to-stop        any one node may stop, and lose its disk; waits 15m by default
+  safe-to-stop=NODE   this node may stop, and lose its disk, even if it is unhealthy
+  key=KEY             the key exists
+  key=KEY=VALUE       the key has this value
 
 Examples:
   muster up & muster wait voters=3
   muster wait down=n3 --timeout 1m
-  docker stop n5 && muster wait safe-to-stop && docker stop n4
+  muster wait safe-to-stop && docker rm --force n1
 
-A stopped node keeps its data of the ring for `replace-after`, 5m by default. `muster remove` ends that wait.
+A stopped node keeps its data of the ring for `replace-after`, 5m by default, unless a new node replaces it. `muster remove` \
+ends that wait.
 
 `muster ready` checks one node or registry without waiting.")]
 pub(crate) struct Wait {
@@ -65,15 +67,15 @@ enum Condition {
     Members(usize),
     Voters(usize),
     Down(String),
-    SafeToStop,
+    SafeToStop(Option<String>),
     Key(Key, Option<String>),
 }
 
 impl Wait {
     pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
-        let awaits_moves = matches!(condition, Condition::SafeToStop);
-        let client = connect.client_within(if awaits_moves { ROLL_CALL_TIMEOUT } else { POLL_TIMEOUT })?;
+        let awaits_moves = matches!(condition, Condition::SafeToStop(_));
+        let client = connect.client_within(if awaits_moves { PROBE_TIMEOUT } else { POLL_TIMEOUT })?;
         let patience = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
         let mut reported = Instant::now();
         let deadline = Instant::now() + patience;
@@ -137,8 +139,13 @@ impl Condition {
                 let member = node::resolve(node, &members)?;
                 (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
             }
-            Self::SafeToStop => {
-                let check = client.safe_to_stop().await?;
+            Self::SafeToStop(node) => {
+                let check = match node {
+                    Some(node) => {
+                        client.safe_to_stop_node(node::resolve(node, &client.members().await?.members)?.id).await?
+                    }
+                    None => client.safe_to_stop().await?,
+                };
                 (check.ok, check.message)
             }
             Self::Key(key, wanted) => match client.get(key).linearizable().await? {
@@ -165,7 +172,8 @@ impl FromStr for Condition {
         let number = |text: &str| flags::count::<NonZeroUsize>(text).map(NonZeroUsize::get);
         match text.split_once('=') {
             None if text == "leader" => Ok(Self::Leader(None)),
-            None if text == "safe-to-stop" => Ok(Self::SafeToStop),
+            None if text == "safe-to-stop" => Ok(Self::SafeToStop(None)),
+            Some(("safe-to-stop", node)) if !node.is_empty() => Ok(Self::SafeToStop(Some(node.to_owned()))),
             Some(("leader", node)) if !node.is_empty() => Ok(Self::Leader(Some(node.to_owned()))),
             Some(("members", text)) => number(text).map(Self::Members),
             Some(("voters", text)) => number(text).map(Self::Voters),

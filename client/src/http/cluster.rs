@@ -43,11 +43,20 @@ impl Client {
         self.once(&Request::get("/readyz".to_owned())).await?.json(false)
     }
 
-    /// Says whether both keyspaces would survive the loss of any one node with its disk. For that, the answering node
-    /// asks all others, which takes a second if one is silent.
+    /// Says whether both keyspaces would keep a healthy quorum after the loss of any one node with its disk. The
+    /// answering node probes all others, which takes two seconds if one is silent.
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
         let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
-        self.call(&request, Aim::Any, None).await?.into_json()
+        self.call(&request, Aim::Leader, None).await?.into_json()
+    }
+
+    /// Like [`Self::safe_to_stop`], but only for the member `id`, which may be unhealthy itself.
+    ///
+    /// # Errors
+    /// `not_found` if there is no such member, and `bad_request` from a node before release 4.0.
+    pub async fn safe_to_stop_node(&self, id: Uuid) -> Result<Check, Error> {
+        let request = Request { slow: true, ..Request::get(format!("/cluster/safe-to-stop?node={id}")) };
+        self.call(&request, Aim::Leader, None).await?.into_json()
     }
 
     /// Says what is wrong with the cluster. The answering node asks all others, which takes two seconds if one is silent.
@@ -56,7 +65,8 @@ impl Client {
         self.call(&request, Aim::Any, None).await?.into_json()
     }
 
-    /// Sets a value of the replicated configuration: `voters`, `replace_after`, `history_keep` or `history_size`.
+    /// Sets a value of the replicated configuration: `voters`, `min_voters`, `replace_after`, `history_keep` or
+    /// `history_size`.
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = Target::new("/cluster/config").segment(name);
         let value = ConfigValue { value: value.into() };

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::health::MemberHealth;
+
 /// Answer to `GET /cluster/members`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -172,6 +174,9 @@ pub struct Status {
     pub failures_tolerated: u32,
     /// How many more voters may fail before writes to `/kv` stop. Releases before 3.6 leave it out.
     pub voter_failures_tolerated: Option<u32>,
+    /// The health of each replica and each owner of slots. Releases before 4.0 leave it out.
+    #[serde(default)]
+    pub health: Vec<MemberHealth>,
     /// Disk metrics.
     pub disk: Disk,
     /// Metrics of the stream to each peer.
@@ -197,6 +202,11 @@ pub struct Security {
 }
 
 impl Status {
+    /// The health of a member, as this node sees it.
+    pub fn health_of(&self, id: Uuid) -> Option<&MemberHealth> {
+        self.health.iter().find(|member| member.id == id)
+    }
+
     /// How many more voters may fail before writes to `/kv` stop, whichever release has answered.
     pub fn spare_voters(&self) -> usize {
         self.voter_failures_tolerated.unwrap_or(self.failures_tolerated) as usize
@@ -282,6 +292,9 @@ pub struct Config {
     /// How many members vote.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub voters: u32,
+    /// Voters that are down keep their votes if fewer than this many would remain. Releases before 4.0 leave it out.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub min_voters: Option<u32>,
     /// How long a node must be dead before its data of the ring moves to the others, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`.

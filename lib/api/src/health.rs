@@ -49,6 +49,68 @@ impl Health {
     }
 }
 
+/// The health of one member, as the answering node last saw it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MemberHealth {
+    /// The member.
+    pub id: uuid::Uuid,
+    /// Whether it answers probes and takes part in the cluster. If not, its lag, clock and faults are unknown.
+    pub up: bool,
+    /// An upper bound on the milliseconds since it last had all committed writes. It includes the time since the last
+    /// heartbeat.
+    pub lag_ms: u64,
+    /// The bytes of the log that it lacks or has not applied.
+    pub lag_bytes: u64,
+    /// How many milliseconds its clock is ahead of the majority's; `null` if that is not known.
+    pub clock_offset_ms: Option<i64>,
+    /// What is wrong with it. A member with a fault does not count as a spare.
+    pub faults: Vec<Fault>,
+    /// Whether both keyspaces have a healthy quorum without it. Confirm with `/cluster/safe-to-stop` before you stop it.
+    pub may_stop: bool,
+}
+
+/// Something that is wrong with a running node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Fault {
+    /// The kind of the fault.
+    pub kind: FaultKind,
+    /// Completes a sentence that begins with the node's name, such as "has a full disk".
+    pub message: String,
+}
+
+/// The kind of a [`Fault`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum FaultKind {
+    /// The node refuses new values.
+    DiskFull,
+    /// A read has found one of its files corrupt, truncated or missing.
+    Corruption,
+    /// It is more than 5 s or 256 MiB behind the leader.
+    Lag,
+    /// Its clock differs from the majority's by more than 5 s.
+    Clock,
+    /// A kind that a later release has added.
+    #[serde(other)]
+    Other,
+}
+
+impl FaultKind {
+    /// Its name, as in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::DiskFull => "disk_full",
+            Self::Corruption => "corruption",
+            Self::Lag => "lag",
+            Self::Clock => "clock",
+            Self::Other => "other",
+        }
+    }
+}
+
 /// How bad a finding is, the worst last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -1,22 +1,19 @@
 //! Turns the answers into findings, the most important first. Pure: no network, no clock.
 
+mod faults;
 mod network;
 mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_api::cluster::{Member, MemberState, Role, Status};
+use muster_api::cluster::{Member, Members, Role, Status};
 use muster_api::health::{Check, Finding, Level};
+use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use super::Evidence;
 use crate::views::{self, up_elsewhere};
 use crate::words::{called, count, kept_deletes, short};
-
-/// 100 ms: twice the default heartbeat. Every write waits for a log sync.
-const SLOW_SYNC_MS: f64 = 100.0;
-/// 256 MiB: room for a log segment, a snapshot, and a few minutes to act.
-const LITTLE_SPACE: u64 = 256 << 20;
 
 /// Two minutes without a step of any move. A step usually takes less than a second.
 const STUCK_MS: u64 = 120_000;
@@ -25,23 +22,32 @@ const KEPT_LONG_MS: u64 = 86_400_000;
 
 /// A node says this of itself if its disk was rolled back.
 const OLD_COPY: &str = "data dir is an old copy";
+/// A node without a leader says this before the names of the voters that it lacks.
+const NOT_SEEN: &str = "not seen: ";
+const NOTHING_LOST: &str =
+    "No data is lost meanwhile. (If their disks are lost for good, see docs/operations/recovery.md.)";
 /// The check `cluster` of `/readyz` begins with this, unless the node knows of another cluster with the same name.
 const ONE_CLUSTER: &str = "part of cluster";
 
 /// Returns the findings, the worst first.
 ///
-/// Within a level, findings keep the order of the checks, which goes from causes to consequences.
+/// One cause gives one finding. The checks run from causes to consequences, and a check skips the members that an
+/// earlier finding explains. Within a level, findings keep that order.
 pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut report = Report::new(evidence);
-    report.silence(evidence);
     report.identity(evidence);
     report.leadership(evidence);
+    report.ring_outage(evidence);
+    report.silence(evidence);
     report.disks(evidence);
+    report.faults(evidence);
     report.streams(evidence);
     report.gossip(evidence);
+    report.slow_disks(evidence);
+    report.lost_contact(evidence);
+    report.readiness(evidence);
     report.tolerance(evidence);
     report.ring(evidence);
-    report.readiness(evidence);
     report.security(evidence);
     report.versions(evidence);
     report.learners(evidence);
@@ -50,9 +56,11 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.findings
 }
 
-struct Report {
+struct Report<'a> {
     findings: Vec<Finding>,
-    /// Every member that any node named.
+    /// The status of the leader, or else of the node that has come furthest. Its voters are the newest.
+    best: Option<&'a Status>,
+    /// Every member that any node named, as the best node describes it.
     members: Vec<Member>,
     /// The nodes that answered this command.
     reached: BTreeSet<Uuid>,
@@ -60,23 +68,32 @@ struct Report {
     up_elsewhere: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
+    /// The members whose trouble a finding has named.
+    explained: BTreeSet<Uuid>,
+    /// The position of the finding that there is no leader.
+    no_leader: Option<usize>,
 }
 
-impl Report {
-    fn new(evidence: &Evidence) -> Self {
+impl<'a> Report<'a> {
+    fn new(evidence: &'a Evidence) -> Self {
+        let best = statuses(evidence)
+            .max_by_key(|status| (status.leader == Some(status.id), status.term, status.last_log_index));
+        let mut lists: Vec<&Members> = evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()).collect();
+        lists.sort_by_key(|list| best.is_none_or(|best| best.id != list.local));
         let mut members: BTreeMap<Uuid, Member> = BTreeMap::new();
-        for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
-            for member in &list.members {
-                members.entry(member.id).or_insert_with(|| member.clone());
-            }
+        for member in lists.into_iter().flat_map(|list| &list.members) {
+            members.entry(member.id).or_insert_with(|| member.clone());
         }
         let is_old = |status: &&Status| status.no_leader_reason.as_ref().is_some_and(|why| why.contains(OLD_COPY));
         Self {
             findings: Vec::new(),
+            best,
             members: members.into_values().collect(),
             reached: statuses(evidence).map(|status| status.id).collect(),
             up_elsewhere: &up_elsewhere(&evidence.nodes) - &evidence.silent_peers,
             old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
+            explained: BTreeSet::new(),
+            no_leader: None,
         }
     }
 
@@ -84,11 +101,42 @@ impl Report {
         self.findings.push(Finding { level, what: what.into(), advice: advice.into() });
     }
 
+    /// Adds a finding that keeps a member from counting as a spare, and says so if no spare is left.
+    fn add_cause(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
+        if self.no_leader.is_none() && self.best.is_some_and(|best| self.is_without_spare(best)) {
+            what += "; no further failure is tolerated";
+        }
+        self.explained.insert(id);
+        self.add(level, what, advice);
+    }
+
+    /// Adds a warning about a member, unless an earlier finding explains it.
+    fn add_symptom(&mut self, id: Uuid, what: String, advice: &str) {
+        if self.explained.insert(id) {
+            self.add(Level::Warning, what, advice);
+        }
+    }
+
+    fn is_without_spare(&self, best: &Status) -> bool {
+        best.failures_tolerated == 0 || self.spare_voters(best) == 0
+    }
+
+    /// The voters that may still fail. This command may have seen a death that the best node has not noticed yet.
+    fn spare_voters(&self, best: &Status) -> usize {
+        let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
+        up.saturating_sub(best.voters.len() / 2 + 1).min(best.spare_voters())
+    }
+
+    /// The name and the short id of a member. Names and addresses are reused, so only the id is certain.
+    fn label(&self, id: Uuid) -> String {
+        format!("{} ({})", self.name(id), short(id))
+    }
+
     fn name(&self, id: Uuid) -> String {
         called(id, &self.members)
     }
 
-    fn names<'a>(&self, ids: impl IntoIterator<Item = &'a Uuid>) -> String {
+    fn names<'i>(&self, ids: impl IntoIterator<Item = &'i Uuid>) -> String {
         ids.into_iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(", ")
     }
 
@@ -155,15 +203,9 @@ impl Report {
         };
         if !all.iter().any(leads) {
             let what = self.why_no_leader(&all);
-            let advice = self.how_to_get_a_leader(&all);
+            let advice = self.how_to_get_a_leader();
+            self.no_leader = Some(self.findings.len());
             return self.add(Level::Critical, what, advice);
-        }
-        for status in &all {
-            if status.leader.is_none() {
-                let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
-                let what = format!("{} knows no leader, but other nodes do{why}", status.name);
-                self.add(Level::Warning, what, "It answers local reads only. Check which nodes it cannot reach.");
-            }
         }
         let latest = all.iter().map(|status| status.term).max().unwrap_or_default();
         let leaders: BTreeSet<Uuid> = all.iter().filter(|s| s.term == latest).filter_map(|s| s.leader).collect();
@@ -174,6 +216,16 @@ impl Report {
                 format!("nodes disagree about the leader: {names}"),
                 "An election may be under way. If this persists, check which nodes cannot reach each other.",
             );
+        }
+    }
+
+    fn lost_contact(&mut self, evidence: &Evidence) {
+        for status in statuses(evidence) {
+            if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
+                let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
+                let what = format!("{} knows no leader, but other nodes do{why}", self.label(status.id));
+                self.add_symptom(status.id, what, "It answers local reads only. Check which nodes it cannot reach.");
+            }
         }
     }
 
@@ -193,97 +245,56 @@ impl Report {
         format!("there is no leader, so writes fail{why}")
     }
 
-    fn how_to_get_a_leader(&self, all: &[&Status]) -> String {
-        let voters: BTreeSet<Uuid> = all.iter().flat_map(|status| &status.voters).map(|voter| voter.id).collect();
+    fn how_to_get_a_leader(&mut self) -> String {
+        let voters: BTreeSet<Uuid> = self.best.iter().flat_map(|best| &best.voters).map(|voter| voter.id).collect();
         let missing: Vec<Uuid> = voters.iter().copied().filter(|id| !self.is_up(*id)).collect();
         let needed = voters.len() / 2 + 1;
         let old = voters.intersection(&self.old_disks).count();
         if old > 0 && voters.len() - old < needed {
             return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file `witness` in every data dir, and start them (docs/internals/storage.md).".to_owned();
         }
+        // A node that was down may know of later voters than any that are up.
+        let lacks_quorum =
+            self.best.and_then(|best| best.no_leader_reason.as_ref()).is_some_and(|why| why.contains(NOT_SEEN));
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
+            if lacks_quorum {
+                return format!(
+                    "Start the voters that are not seen, or check that the others can reach them. {NOTHING_LOST}"
+                );
+            }
             return "Enough voters are up. Check below which of them cannot reach each other. An election takes less than a second.".to_owned();
         }
+        self.explained.extend(&missing);
         format!(
-            "{needed} of {} voters must be up. Bring back {}{}. No data is lost meanwhile. (If their disks are lost for good, see docs/operations/recovery.md.)",
+            "{needed} of {} voters must be up. Bring back {}{}. {NOTHING_LOST}",
             voters.len(),
             if missing.len() == 1 { "" } else { "enough of " },
-            self.names(&missing)
+            missing.iter().map(|id| self.label(*id)).collect::<Vec<_>>().join(", ")
         )
     }
 
-    fn disks(&mut self, evidence: &Evidence) {
-        for status in statuses(evidence) {
-            let name = &status.name;
-            let disk = &status.disk;
-            if let Some(ms) = disk.stalled_ms {
-                let what = format!("the disk of {name} has not responded for {} s", ms / 1_000);
-                let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk and the machine.";
-                self.add(Level::Critical, what, advice);
-            }
-            if disk.full {
-                let what = format!("the disk of {name} is full: it refuses writes");
-                self.add(
-                    Level::Critical,
-                    what,
-                    "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.",
-                );
-            } else if disk.free_bytes > 0 && disk.free_bytes < LITTLE_SPACE {
-                let what = format!("the disk of {name} has only {} MiB left", disk.free_bytes >> 20);
-                self.add(Level::Warning, what, "Free some space before the node has to refuse writes.");
-            }
-            if disk.sync_ms_p99 > SLOW_SYNC_MS {
-                let p50 = disk.sync_ms_p50;
-                let p99 = disk.sync_ms_p99;
-                let what = format!("the disk of {name} is slow: log syncs take {p50:.0} ms, the slowest {p99:.0} ms");
-                let advice =
-                    "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
-                self.add(Level::Warning, what, advice);
-            }
-        }
-    }
-
     fn tolerance(&mut self, evidence: &Evidence) {
-        // The leader knows best, otherwise the node that has applied most.
-        let ranked = |s: &&Status| (s.role == Some(Role::Leader), s.term, s.applied_index);
-        let Some(best) = statuses(evidence).max_by_key(ranked) else { return };
-        let dead = |state: Option<MemberState>| matches!(state, Some(MemberState::Failed | MemberState::Left));
-        let gone = best.voters.iter().filter(|voter| dead(voter.state) && !self.is_up(voter.id));
-        let gone: Vec<String> = gone.map(|voter| self.name(voter.id)).collect();
-        if !gone.is_empty() {
-            let what = match gone.len() {
-                1 => format!("{} is down and still counted as a voter", gone[0]),
-                _ => format!("{} are down and still counted as voters", gone.join(", ")),
-            };
-            let advice = "While there is a leader, a learner takes the vote within 30 s. Without a learner, bring the node back or start a new one.";
-            self.add(Level::Warning, what, advice);
-        }
-        if best.leader.is_none() {
-            return; // Nothing works now, and `leadership` says why.
-        }
+        // Without a leader nothing works, and `leadership` says why.
+        let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
-        let spare = up.saturating_sub(voters / 2 + 1).min(best.spare_voters());
-        match (voters, spare) {
+        match (voters, self.spare_voters(best)) {
             (0, _) => {}
             (1, _) => self.add(
                 Level::Note,
                 "there is only one voter: if it stops, writes stop, and its disk holds the only copy",
                 "Start two more nodes to tolerate one failure.",
             ),
+            (_, 0) if !self.explained.is_empty() => {}
             (_, 0) => self.add(
                 Level::Warning,
                 format!("no failure is tolerated now: {up} of {voters} voters are up"),
-                match (up < voters, voters) {
-                    (true, _) if best.learners.iter().any(|learner| self.is_up(learner.id)) => {
-                        "A learner takes a vote as soon as it has caught up."
-                    }
-                    (true, _) => "Bring the others back, or start another node.",
-                    (false, 2) => "Start another node: three voters tolerate one failure.",
-                    (false, _) => "Some voters cannot reach each other, or the set of voters is just changing.",
+                match voters {
+                    2 => "Start another node: three voters tolerate one failure.",
+                    _ => "A voter is catching up or cannot reach the leader, or the voters are changing. Try again in a moment.",
                 },
             ),
-            _ => {
+            (_, spare) => {
                 let ring = match best.failures_tolerated as usize {
                     both if both < spare => format!(", but the ring tolerates {both}"),
                     _ => String::new(),
@@ -315,6 +326,7 @@ impl Report {
             }
         }
         let (level, advice) = match zones.len() {
+            _ if !self.explained.is_empty() => (Level::Note, ""),
             ..=1 => (Level::Note, "It takes three zones to survive the loss of one."),
             2 => (Level::Warning, "It takes three zones to survive the loss of one. Start nodes in another zone."),
             _ => {
@@ -329,29 +341,42 @@ impl Report {
         }
     }
 
+    fn ring_outage(&mut self, evidence: &Evidence) {
+        let Some(ring) = views::ring(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
+        let slots = format!("{} of {} slots of the ring have too few live owners", ring.unavailable, ring.slots);
+        let down: Vec<&RingNode> = down_owners(&ring).collect();
+        if let Some(at) = self.no_leader
+            && down.iter().all(|owner| self.explained.contains(&owner.id))
+        {
+            self.findings[at].what += &format!("; {slots}");
+            return;
+        }
+        self.explained.extend(down.iter().map(|owner| owner.id));
+        let labels: Vec<String> = down.iter().map(|owner| format!("{} ({})", owner.name, short(owner.id))).collect();
+        let (cause, them) = match &labels[..] {
+            [] => ("some nodes are down".to_owned(), "them"),
+            [one] => (format!("{one} is down"), "it"),
+            _ => (format!("{} are down", labels.join(", ")), "them"),
+        };
+        let advice = format!(
+            "Start {them} again, and stop no other node. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
+        );
+        self.add(Level::Critical, format!("{slots}, because {cause}: most requests for their keys fail"), advice);
+    }
+
     fn ring(&mut self, evidence: &Evidence) {
         let Some(ring) = views::ring(&evidence.nodes) else { return };
-        let owners = ring.nodes.iter().filter(|node| node.slots + node.filling > 0);
-        let away: Vec<&str> = owners.filter(|node| !node.alive).map(|node| node.name.as_str()).collect();
-        let is_one_away = !away.is_empty();
-        let (away, back) = match away[..] {
-            [] => ("some nodes are away".to_owned(), "them".to_owned()),
-            [one] => (format!("{one} is away"), one.to_owned()),
-            _ => (format!("{} are away", away.join(", ")), "them".to_owned()),
-        };
-        if ring.unavailable > 0 {
-            let what = format!(
-                "{} of {} slots of the ring have too few live owners, because {away}: most requests for their keys fail",
-                ring.unavailable, ring.slots
-            );
-            let advice = format!(
-                "Start {back} again. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
-            );
-            self.add(Level::Critical, what, advice);
-        } else if ring.failures_tolerated == 0 && is_one_away {
-            let what = format!("some keys of the ring would be unavailable after one more failure, because {away}");
-            let advice = format!("Start {back} again. Or use `muster remove`, and other nodes copy the data.");
-            self.add(Level::Warning, what, advice);
+        // An owner that was replaced or removed is no longer a member, but keeps its slots until they have moved.
+        if ring.failures_tolerated == 0 {
+            for owner in down_owners(&ring) {
+                let what = format!(
+                    "{} ({}) is down and still owns {} slots of the ring; no further failure is tolerated",
+                    owner.name,
+                    short(owner.id),
+                    owner.slots
+                );
+                self.add_symptom(owner.id, what, "Stop no other node until `muster wait safe-to-stop` succeeds.");
+            }
         }
         match count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
             _ if ring.moving + ring.waiting == 0 => {}
@@ -370,15 +395,28 @@ impl Report {
 
     fn readiness(&mut self, evidence: &Evidence) {
         for node in &evidence.nodes {
-            let Some(health) = node.health.as_ref().filter(|health| !health.ok) else { continue };
-            if node.status.as_ref().is_ok_and(|status| status.cluster_id.is_none()) {
-                continue; // `identity` says what it waits for.
+            let Some(health) = &node.health else { continue };
+            // Without a leader, the checks that need one say nothing new.
+            let is_news = |name: &str, check: &Check| {
+                let needs_leader =
+                    ["leader", "replica", "takeover"].contains(&name) || check.message.contains(OLD_COPY);
+                !check.ok && !(needs_leader && self.no_leader.is_some())
+            };
+            let failed = health.checks.iter().filter(|(name, check)| is_news(name, check));
+            let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
+            if failed.is_empty() {
+                continue;
             }
-            let name = node.status.as_ref().map_or(node.address.clone(), |status| status.name.clone());
-            // `leadership` has reported the old copies.
-            let is_news = |check: &Check| !check.ok && !check.message.contains(OLD_COPY);
-            for (check, failed) in health.checks.iter().filter(|(_, check)| is_news(check)) {
-                self.add(Level::Warning, format!("{name} is not ready: {check}: {}", failed.message), "");
+            let failed = failed.join("; ");
+            match &node.status {
+                // `identity` says what it waits for.
+                Ok(status) if status.cluster_id.is_none() => {}
+                // A new node waits for the nodes that are down.
+                Ok(_) if failed.starts_with("takeover") && self.explained.iter().any(|id| !self.is_up(*id)) => {}
+                Ok(status) => {
+                    self.add_symptom(status.id, format!("{} is not ready: {failed}", self.label(status.id)), "")
+                }
+                Err(_) => self.add(Level::Warning, format!("{} is not ready: {failed}", node.address), ""),
             }
         }
     }
@@ -400,12 +438,8 @@ impl Report {
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
             let name = self.name(learner.id);
             match (learner.snapshot_percent, learner.lag) {
-                _ if matches!(learner.state, None | Some(MemberState::Failed | MemberState::Left)) => {
-                    let what = format!("the learner {name} ({}) is down", short(learner.id));
-                    self.add(Level::Note, what, "The cluster drops it after `replace-after`, until it returns.");
-                }
                 (Some(percent), _) => self.add(Level::Note, format!("{name} receives a snapshot: {percent} %"), ""),
-                (None, Some(lag)) if lag > 0 => {
+                (None, Some(lag)) if lag > 0 && !self.explained.contains(&learner.id) => {
                     self.add(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");
                 }
                 _ => {}
@@ -453,6 +487,10 @@ impl Report {
             }
         }
     }
+}
+
+fn down_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
+    ring.nodes.iter().filter(|node| !node.alive && node.slots + node.filling > 0)
 }
 
 fn statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use muster_api::cluster::{Member, MemberState, Members, Role, Status};
-use muster_api::health::Health;
+use muster_api::health::{Fault, Health};
 use muster_api::registry::{Cluster, Node};
 use muster_api::ring::Ring;
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,18 @@ pub fn up_elsewhere(views: &[NodeView]) -> BTreeSet<Uuid> {
         up.remove(&status.id);
     }
     up
+}
+
+/// The faults of a member. Its own status knows them best, but only the leader knows the lag of a member of release 3.8.
+pub fn faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
+    let statuses = || views.iter().filter_map(|view| view.status.as_ref().ok());
+    let own = statuses().filter(|status| status.id == id);
+    let others = statuses().filter(|status| status.id != id);
+    let mut faults: Vec<&Fault> =
+        own.chain(others).filter_map(|status| status.health_of(id)).flat_map(|health| &health.faults).collect();
+    faults.sort_by_key(|fault| fault.kind);
+    faults.dedup_by_key(|fault| fault.kind);
+    faults
 }
 
 /// The latest layout of the ring, with the oldest delete that any node keeps. A node knows only those of its own keys.

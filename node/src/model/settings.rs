@@ -8,6 +8,8 @@ use uuid::Uuid;
 
 /// The wanted number of voters.
 pub const VOTERS: &str = "voters";
+/// The number of voters below which absent voters keep their votes.
+pub const MIN_VOTERS: &str = "min_voters";
 /// How long a node is dead before its data of the ring moves, and the leader forgets it.
 pub const REPLACE_AFTER: &str = "replace_after";
 /// How long the history keeps a revision.
@@ -24,6 +26,8 @@ const REPLACED: &str = "replaced/";
 /// Five voters: two may fail, and more make every write wait for more disks. Used until the founder's flags are
 /// applied.
 const DEFAULT_VOTERS: usize = 5;
+/// Three voters: the fewest that tolerate a failure.
+const DEFAULT_MIN_VOTERS: usize = 3;
 /// Five minutes: longer than a reboot or an upgrade.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
 /// One second: several elections, or the restart of a process. With less than that, every crash would replace a voter.
@@ -51,6 +55,12 @@ pub fn voters(configuration: &BTreeMap<String, String>) -> usize {
     configuration.get(VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_VOTERS)
 }
 
+/// The number of voters below which absent voters keep their votes. It is at most [`voters`].
+pub fn min_voters(configuration: &BTreeMap<String, String>) -> usize {
+    let wanted = configuration.get(MIN_VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_MIN_VOTERS);
+    wanted.min(voters(configuration))
+}
+
 /// How long a node is dead before its data of the ring moves, and the leader forgets it.
 pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
     let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
@@ -72,7 +82,7 @@ pub fn parse_replace_after(text: &str) -> Result<Span, String> {
 
 /// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.
 pub fn outlives_members(name: &str) -> bool {
-    [VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
+    [VOTERS, MIN_VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
 }
 
 /// Whether only the disk limits the history at this stamp.

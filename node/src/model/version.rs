@@ -26,13 +26,13 @@ pub struct ClusterVersion(pub u16);
 impl ClusterVersion {
     /// Release 3.4: writes carry their author, sessions have an owner, and a skip of revisions names its target.
     pub const V3_4: Self = Self(1);
-    /// Release 3.6: values of the ring can expire, contexts can name single versions, and nodes answer roll calls.
+    /// Release 3.6: values of the ring can expire, contexts can name single versions, and nodes answer health probes.
     pub const V3_6: Self = Self(2);
     /// Release 3.7: data dirs and snapshots have large values in a value log.
     pub const V3_7: Self = Self(3);
     /// Release 3.8: the log has times of day, and nodes send the ring to backups.
     pub const V3_8: Self = Self(4);
-    /// Release 4.0.
+    /// Release 4.0: the setting `min_voters`, and peers that report their health.
     pub const V4_0: Self = Self(5);
     /// The version that every peer must know. This release cannot write the entries of an older one.
     pub const OLDEST: Self = Self::V3_4;

@@ -95,6 +95,7 @@ pub(super) async fn send_heartbeats(view: Arc<ClusterView>, options: Options) {
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
         let is_calm = view.all_reached_since(sent);
         sent = Instant::now();
+        view.contact.note_commit(view.raft_metrics().committed_index);
         if view.raft.trigger().heartbeat().await.is_err() {
             return;
         }

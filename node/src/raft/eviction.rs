@@ -1,10 +1,11 @@
 //! Leader eviction: a leader that cannot order writes hands over, because its disk is full or hangs, or because it was
-//! removed from the cluster.
+//! removed from the cluster. So does a leader with corrupt data, which could send no snapshot to a new node.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::health::NodeReport;
 use super::transfer::Transfer;
 use crate::storage::DiskSpace;
 
@@ -44,6 +45,7 @@ pub(super) async fn run(transfer: Transfer) {
             (Some(_), _) => "its disk does not answer",
             (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
             (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
+            (None, DiskSpace::Ok) if view.leads() && has_intact_successor(&transfer) => "it has corrupt data",
             (None, DiskSpace::Ok) => {
                 pause = disk.until_stalled();
                 continue;
@@ -58,4 +60,13 @@ pub(super) async fn run(transfer: Transfer) {
             log::warn!("no other node took over ({refusal}); this node tries again in {PAUSE:?}");
         }
     }
+}
+
+/// Whether this node's copy of `/kv` is corrupt, and another voter is healthy.
+fn has_intact_successor(transfer: &Transfer) -> bool {
+    if transfer.health.own_report(None).kv_corruption.is_none() {
+        return false;
+    }
+    let health = transfer.health.current();
+    transfer.view.voters().into_iter().any(|voter| health.report(voter).is_some_and(NodeReport::counts_for_kv))
 }

@@ -51,6 +51,7 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         framed(&Welcome::Granted),
         framed(&Welcome::NotReady("starting".to_owned())),
         framed(&Call::Ping),
+        framed(&Answer::Probe(Box::default())),
         framed(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
         framed(&Call::Election(vec![1, 2, 3])),
         framed(&Call::Admin(AdminCall::Leave(id))),

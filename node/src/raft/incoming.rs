@@ -81,7 +81,8 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
             this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped, Answer::Transfer)
         }
         Call::Ping => Answer::Pong,
-        Call::Presence => Answer::Presence(this.roll_call.answer()),
+        Call::Presence => Answer::Presence(this.health.handle_presence()),
+        Call::Probe(wanted) => Answer::Probe(Box::new(this.health.handle_probe(wanted).await)),
         Call::Recall => Answer::Recall(this.guard.record_of(from)),
         Call::Report(report) => Answer::Report { full: this.guard.handle_report(from, report).await },
         Call::Election(message) => {

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::health::CommitTimeline;
 use super::types::{Raft, TypeConfig, Vote};
 
 /// The leader that the engine knows. It may be gone.
@@ -65,6 +66,7 @@ pub(crate) struct Contact {
     /// Peers whose connections broke, until [`Contact::broken`] returns them.
     broken: Mutex<BTreeSet<Uuid>>,
     breaks: Notify,
+    commits: Mutex<CommitTimeline>,
 }
 
 impl Contact {
@@ -77,6 +79,7 @@ impl Contact {
             candidate: Mutex::default(),
             broken: Mutex::default(),
             breaks: Notify::new(),
+            commits: Mutex::default(),
         }
     }
 
@@ -136,6 +139,16 @@ impl Contact {
                 None => self.breaks.notified().await,
             }
         }
+    }
+
+    /// Records the current commit index of the leader, which may be this node.
+    pub(crate) fn note_commit(&self, index: u64) {
+        self.commits.lock().record(Instant::now(), index);
+    }
+
+    /// The time since a replica at `index` last had all committed writes.
+    pub(crate) fn staleness(&self, index: u64) -> Duration {
+        self.commits.lock().staleness(Instant::now(), index)
     }
 
     /// The leader has sent entries or a heartbeat.

@@ -7,6 +7,7 @@
 //!   campaign: when this node campaigns ----+  |        replication_stream, snapshot_stream, peers::rpc
 //!   membership: which nodes vote              +------- network / incoming --> connections to peers
 //!   rollback: whether this node may vote
+//!   health: which nodes the cluster can afford to lose
 //! ```
 //!
 //! openraft keeps the term and the vote, matches the logs, changes the membership and sends snapshots. The rest of this
@@ -22,6 +23,7 @@ mod eviction;
 mod full_disks;
 #[cfg(test)]
 pub(crate) mod fuzz;
+pub(crate) mod health;
 mod held;
 mod incoming;
 mod intake;
@@ -36,7 +38,6 @@ mod proposer;
 mod read_index;
 mod replication_stream;
 mod requests;
-mod roll_call;
 mod rollback;
 mod round_trips;
 mod rounds;
@@ -63,6 +64,7 @@ use std::time::Duration;
 pub use compaction::Compaction;
 pub use engine::Options;
 use full_disks::FullDisks;
+pub use health::HealthMonitor;
 use leadership::Contact;
 pub use leases::LeaseTime;
 pub(crate) use leases::{LeaseCall, Leases};
@@ -73,7 +75,6 @@ use openraft::async_runtime::WatchReceiver;
 pub(crate) use proposer::Proposer;
 pub(crate) use read_index::{Point, ReadIndex};
 pub use requests::Requests;
-pub(crate) use roll_call::RollCall;
 pub use rollback::{Disqualification, Eligibility, Guard, Others, Registries};
 #[cfg(simulated)]
 pub use simulated::to_json;
@@ -133,8 +134,8 @@ pub struct Replication {
     pub(crate) reads: ReadIndex,
     /// Renewals of leases.
     pub(crate) leases: Leases,
-    /// Finds out which nodes are there now.
-    pub(crate) roll_call: RollCall,
+    /// The health of the nodes.
+    pub health: Arc<HealthMonitor>,
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
@@ -145,7 +146,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether entries wait for space on the disk before they are applied.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 9],
+    tasks: [AbortOnDropHandle<()>; 10],
 }
 
 impl std::fmt::Debug for Replication {
@@ -217,13 +218,18 @@ impl Replication {
             eligibility: eligible,
             activity: activity_seen,
             disk: storage.disk(),
+            clock: Arc::default(),
             full_disks: FullDisks::default(),
             round_trips,
             election_timeout: options.election_timeout,
             patience: options.patience(),
             lately: options.lately(),
         });
-        let transfer = Transfer { view: view.clone() };
+        let stopping = Arc::new(AtomicBool::new(false));
+        let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
+        let health = HealthMonitor::new(view.clone(), calls.clone(), storage.clone(), reads.clone(), stopping.clone());
+        let health = Arc::new(health);
+        let transfer = Transfer { view: view.clone(), health: health.clone() };
         let guard = rollback::Context {
             view: view.clone(),
             storage: storage.clone(),
@@ -233,7 +239,6 @@ impl Replication {
         };
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
-        let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
         let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
         let leases = Leases {
             view: view.clone(),
@@ -242,13 +247,11 @@ impl Replication {
             reads: reads.clone(),
             state: storage.state().clone(),
         };
-        let stopping = Arc::new(AtomicBool::new(false));
-        let roll_call = RollCall { view: view.clone(), calls: calls.clone(), stopping: stopping.clone() };
-        let controller = Controller::new(roll_call.clone(), transfer.clone(), reads.clone());
+        let controller = Controller::new(calls.clone(), transfer.clone(), reads.clone());
         let requests = Requests {
             view: view.clone(),
             users: storage.state().users(),
-            roll_call: roll_call.clone(),
+            health: health.clone(),
             calls: calls.clone(),
             proposer: proposer.clone(),
             transfer: transfer.clone(),
@@ -271,6 +274,7 @@ impl Replication {
             tokio::spawn(engine::send_heartbeats(view.clone(), options.clone())),
             tokio::spawn(reads.clone().refresh(progress)),
             tokio::spawn(compaction::run(view.clone(), storage.clone(), snapshots.clone(), begin, options.compaction)),
+            tokio::spawn(health.clone().run()),
             tokio::spawn(controller.run()),
             tokio::spawn(eviction::run(transfer.clone())),
             tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
@@ -285,7 +289,7 @@ impl Replication {
             proposer,
             reads,
             leases,
-            roll_call,
+            health,
             name: options.name,
             storage,
             log_store,
@@ -319,13 +323,14 @@ impl Replication {
 
     /// Prepares to stop: this node stops campaigning, and hands the leadership over if it leads.
     pub async fn step_aside(&self) {
+        let failures_tolerated = self.health.kv_failures_tolerated();
         self.stopping.store(true, Ordering::Relaxed);
         // While entries wait for space, openraft answers nothing, not even the request to stop.
         self.storage.log().stop_waiting();
         if !self.view.leads() {
             return;
         }
-        let writes = match self.view.failures_tolerated() {
+        let writes = match failures_tolerated {
             0 => "writes stop until this node returns",
             _ => "an election follows",
         };

@@ -271,15 +271,17 @@ pub(crate) async fn serve(intake: &Intake, stream: PeerStream, contact: &Contact
         tokio::select! {
             request = reader.next::<AppendEntriesRequest<TypeConfig>>(), if room => {
                 let Some((number, request)) = request? else { return Ok(()) };
-                let mut append = Box::pin(maybe_done(intake.append(request)));
+                let commit = request.leader_commit.map_or(0, |commit| commit.index);
+                let mut append = Box::pin(maybe_done(intake.append(request).map(move |answer| (answer, commit))));
                 // The first poll puts the request into openraft's queue: polled here, they enter it in order.
                 let _ = append.as_mut().now_or_never();
                 pending.push_back((number, append));
             }
             answered = timeout(GIVEN_UP, first(&mut pending)), if !pending.is_empty() => {
-                let (number, answer) = answered?;
+                let (number, (answer, commit)) = answered?;
                 let answer = answer.map_err(io::Error::other)?;
                 if !matches!(answer, AppendResponse::HigherVote(_)) {
+                    contact.note_commit(commit);
                     contact.heard();
                 }
                 buffer.clear();

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use uuid::Uuid;
 
+use super::health::HealthMonitor;
 use super::proposer::Proposer;
-use super::roll_call::RollCall;
 use super::transfer::Transfer;
 use super::types::NodeId;
 use super::view::ClusterView;
@@ -38,7 +38,7 @@ pub struct Requests {
     pub(super) calls: Calls,
     pub(super) proposer: Proposer,
     pub(super) transfer: Transfer,
-    pub(super) roll_call: RollCall,
+    pub(super) health: Arc<HealthMonitor>,
     pub(super) users: watch::Receiver<Arc<Users>>,
 }
 
@@ -158,7 +158,7 @@ impl Requests {
         }
     }
 
-    /// Asks all members whether they are there, and checks that the cluster can do without this one.
+    /// Probes all members, and checks that the cluster can do without this one.
     pub(crate) async fn check_removal(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
         if let Some(why) = self.view.why_writes_are_blocked() {
             return Err(AdminRefusal::Conflict(why));
@@ -167,11 +167,11 @@ impl Requests {
             return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
         }
         let name = self.view.name(id);
-        let census = self.roll_call.census().await;
-        let why = match (census.is_present(id), wants_live, census.why_needed(id)) {
+        let health = self.health.probe_all().await;
+        let why = match (health.is_up(id), wants_live, health.why_must_not_leave(id)) {
             (true, false, _) => format!("{name} is alive; `muster leave` removes a live node"),
             (false, true, _) => format!("{name} does not answer; `muster remove` removes a dead node"),
-            (_, _, Some(gap)) => format!("the cluster needs {name}: {}", gap.describe(|ids| self.view.names(ids))),
+            (_, _, Some(blocker)) => format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.name(id))),
             (_, _, None) => return Ok(()),
         };
         Err(AdminRefusal::Conflict(format!("{why}. Nothing was changed")))

@@ -17,7 +17,7 @@ use openraft::raft::VoteRequest;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::membership::rules;
+use super::health::{HealthMonitor, NodeReport};
 use super::types::{LogId, NodeId, Vote};
 use super::view::ClusterView;
 use super::wire::AdminRefusal;
@@ -33,6 +33,7 @@ const RETRY: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub(crate) struct Transfer {
     pub(super) view: Arc<ClusterView>,
+    pub(super) health: Arc<HealthMonitor>,
 }
 
 fn stopped() -> AdminRefusal {
@@ -173,25 +174,26 @@ impl Transfer {
         if self.view.full_disks.is_full(to) {
             return Err("has a full disk".to_owned());
         }
-        let last = self.view.raft_metrics().last_log_index;
-        match self.view.matched().get(&to).copied().flatten() {
-            Some(index) if last.saturating_sub(index) <= rules::CAUGHT_UP => Ok(()),
-            Some(index) => Err(format!("is {} entries behind", last.saturating_sub(index))),
+        match self.health.lag_of(to) {
+            Some(lag) if lag.is_caught_up() => Ok(()),
+            Some(lag) => Err(format!("is {} s and {} MiB behind", lag.time.as_secs(), lag.bytes >> 20)),
             None => Err("has not been sent the log yet".to_owned()),
         }
     }
 
-    /// The live voter with the most of the log, and among those the one with the highest priority. Voters with a full
-    /// disk are left out, because they could order no writes.
+    /// Picks a live voter: a healthy one if possible, then by the length of its log, then by its priority. Voters with a
+    /// full disk are left out, because they could order no writes.
     fn best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
         let roster = self.view.roster();
         let matched = self.view.matched();
+        let health = self.health.current();
         let live = |id: &&Uuid| {
             roster.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive) || self.view.reached(**id)
         };
         let rank = |id: &Uuid| {
             let index = matched.get(id).copied().flatten();
-            (index, roster.members.get(id).map(|entry| entry.card.priority), *id)
+            let is_healthy = health.report(*id).is_none_or(NodeReport::counts_for_kv);
+            (is_healthy, index, roster.members.get(id).map(|entry| entry.card.priority), *id)
         };
         let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));
         others.filter(live).copied().max_by_key(rank)

@@ -17,10 +17,11 @@ use uuid::Uuid;
 
 use super::full_disks::FullDisks;
 use super::leadership::{Contact, Leadership};
-use super::membership::{Configuration, rules};
+use super::membership::Configuration;
 use super::rollback::Eligibility;
 use super::round_trips::RoundTrips;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
+use crate::clock::ClusterClock;
 use crate::members::roster::{Card, Phase, Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::{DiskSpace, DiskState};
@@ -74,6 +75,7 @@ pub struct ClusterView {
     pub(super) eligibility: watch::Receiver<Eligibility>,
     pub(super) activity: watch::Receiver<Activity>,
     pub(super) disk: watch::Receiver<DiskState>,
+    pub(crate) clock: Arc<ClusterClock>,
     pub(super) full_disks: FullDisks,
     pub(super) round_trips: RoundTrips,
     /// How long a voter waits for a silent leader.
@@ -348,25 +350,15 @@ impl ClusterView {
         others.all(|(_, at)| at.is_some_and(|at| at.elapsed() <= since.elapsed()))
     }
 
-    /// How many more voters may fail before writes stop, by what this node sees.
-    pub fn failures_tolerated(&self) -> usize {
-        // Gossip takes some seconds longer to notice that the majority is lost.
-        if *self.activity.borrow() == Activity::NoMajority {
-            return 0;
-        }
-        let barred = self.barred();
-        let tolerated = |voters: &BTreeSet<Uuid>| {
-            let live = voters.iter().filter(|id| self.seen_alive(**id) && !barred.contains(id)).count();
-            rules::failures_tolerated(voters.len(), live)
-        };
-        let (committed, effective) = {
-            let metrics = self.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.committed_membership_config.clone(), metrics.membership_config.clone())
-        };
-        // Until a change is committed, the next leader may know only the voters before it.
-        let electorates = [committed, effective].into_iter().flat_map(|stored| electorates(stored.membership()));
-        electorates.map(|voters| tolerated(&voters)).min().unwrap_or(0)
+    /// The sets of voters that may each need a quorum. Until a change is committed, the next leader may know only the
+    /// voters before it.
+    pub(super) fn all_electorates(&self) -> Vec<BTreeSet<Uuid>> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let mut all = electorates(metrics.committed_membership_config.membership());
+        all.extend(electorates(metrics.membership_config.membership()));
+        all.dedup();
+        all
     }
 
     /// The voters that must not vote, as far as this node knows. It asks them only while there is no leader.
@@ -380,7 +372,7 @@ impl ClusterView {
     }
 
     /// The leader goes by its heartbeats, because gossip does not notice a disk that hangs.
-    fn seen_alive(&self, id: Uuid) -> bool {
+    pub(super) fn seen_alive(&self, id: Uuid) -> bool {
         let alive = |entry: &RosterEntry| entry.state == MemberState::Alive;
         if id != self.me && self.leads() {
             return self.reached(id);
@@ -561,14 +553,8 @@ mod tests {
         let others = [2, 3].map(id);
         let node = found(others, Duration::from_millis(300)).await;
         let _changing = node.let_vote(others).await;
-        // Once it does not lead, it counts the voters that gossip sees alive.
-        let deposed = async {
-            while node.view.leader().is_some() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(DEADLINE, deposed).await.unwrap();
-        assert_eq!(node.view.failures_tolerated(), 0, "without this node, the old voters have no majority");
+        let electorates = node.view.all_electorates();
+        assert!(electorates.contains(&[id(1)].into()) && electorates.contains(&[1, 2, 3].map(id).into()));
         node.shutdown().await;
     }
 }

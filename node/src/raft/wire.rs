@@ -1,12 +1,14 @@
 //! The requests and responses between nodes, apart from log entries and snapshots.
 //!
 //! postcard encodes a variant by its position, so new ones are added at the end. An older node cannot decode a variant
-//! that it does not know. So a new variant needs a new [cluster version](crate::model::ClusterVersion).
+//! that it does not know. So a new variant needs a new [cluster version](crate::model::ClusterVersion), which either the
+//! cluster or the receiver must have.
 
 use openraft::raft::{AppendError, AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteResponse};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::health::{Presence, ProbeResponse};
 use super::leases::{LeaseCall, LeaseTime};
 use super::rollback::Mark;
 use super::types::{LogId, TypeConfig, Vote};
@@ -47,8 +49,11 @@ pub(crate) enum Call {
     Lease(LeaseCall),
     /// A membership request for the leader, with its author.
     AuthoredAdmin(AdminCall, Author),
-    /// A roll call, since release 3.6.
+    /// The health probe of releases 3.6 to 3.8.
     Presence,
+    /// A health probe. It may ask whether the peer has applied the entry at this index. Only for peers of release 4.0
+    /// and later.
+    Probe(Option<u64>),
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -70,6 +75,7 @@ impl Request for Call {
             | Self::Ping
             | Self::Recall
             | Self::Presence
+            | Self::Probe(_)
             | Self::Lease(_) => true,
             // Forwarded writes have marks for retries. But these calls are the usual reason for a silent peer.
             Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
@@ -205,15 +211,8 @@ pub(crate) enum Answer {
     Lease(Result<Option<LeaseTime>, Refusal>),
     /// To `Presence`; `None`: the node is starting or stopping, or its disk hangs.
     Presence(Option<Presence>),
-}
-
-/// The answer of a node to a roll call.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Presence {
-    /// Its disk takes no new values.
-    pub(crate) is_full: bool,
-    /// It was removed, or is about to leave.
-    pub(crate) is_departing: bool,
+    /// To `Probe`.
+    Probe(Box<ProbeResponse>),
 }
 
 /// Why a write or a read index was refused.

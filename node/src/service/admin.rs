@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use muster_api::cluster::{Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status};
-use muster_api::health::Check;
+use muster_api::health::{Check, FaultKind, MemberHealth};
 use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::{swim, world};
@@ -19,7 +19,8 @@ use uuid::Uuid;
 
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
-use crate::model::{Author, ReadError, Rejection, WriteError, settings};
+use crate::model::{Author, ClusterVersion, ReadError, Rejection, WriteError, settings};
+use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
 use crate::service::backup;
 use crate::service::inspector::Inspector;
@@ -185,6 +186,7 @@ impl Admin {
     /// The state of this node, without the part about its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
+        let health = self.replication.health.current();
         let roster = self.roster.borrow().clone();
         let leader = self.view.leader();
         let matched = self.view.matched();
@@ -229,12 +231,27 @@ impl Admin {
             oldest_revision: self.keyspace.history().map(|history| history.oldest_revision()),
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
-            failures_tolerated: self.failures_tolerated(),
-            voter_failures_tolerated: self.view.failures_tolerated().try_into().ok(),
+            failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
+            voter_failures_tolerated: health.kv_failures_tolerated().try_into().ok(),
+            health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
             disk: self.disk(),
             network: self.links(&roster),
             security: None,
             keys: self.storage.state().keys(),
+        }
+    }
+
+    fn member_health(&self, health: &ClusterHealth, id: Uuid) -> MemberHealth {
+        let report = health.report(id);
+        let lag = report.map(|report| report.lag).unwrap_or_default();
+        MemberHealth {
+            id,
+            up: report.is_some(),
+            lag_ms: milliseconds(lag.time),
+            lag_bytes: lag.bytes,
+            clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
+            faults: report.map(NodeReport::faults).unwrap_or_default(),
+            may_stop: health.why_must_not_stop(id).is_none(),
         }
     }
 
@@ -284,6 +301,7 @@ impl Admin {
         let stored = self.storage.state().configuration().borrow().clone();
         Config {
             voters: u32::try_from(settings::voters(&stored)).unwrap_or(u32::MAX),
+            min_voters: u32::try_from(settings::min_voters(&stored)).ok(),
             replace_after: Span(settings::replace_after(&stored)).to_string(),
             history_keep: Span(settings::history_keep(&stored)).to_string(),
             history_size: Size(settings::history_size(&stored)).to_string(),
@@ -300,11 +318,12 @@ impl Admin {
     ) -> Result<Config, AdminError> {
         let invalid = |reason: String| AdminError::Invalid(format!("{name}: {reason}"));
         let value = match name {
-            settings::VOTERS => {
-                let voters: std::num::NonZeroU32 = value
+            settings::VOTERS | settings::MIN_VOTERS => {
+                let count: std::num::NonZeroU32 = value
                     .parse()
                     .map_err(|_| invalid(format!("invalid value `{value}`; write a whole number from 1")))?;
-                voters.to_string()
+                self.check_voter_count(name, count.get(), Instant::now() + timeout).await?;
+                count.to_string()
             }
             settings::REPLACE_AFTER => settings::parse_replace_after(value).map_err(invalid)?.to_string(),
             settings::HISTORY_KEEP => match value.parse::<Span>().map_err(|error| invalid(error.to_string()))? {
@@ -317,13 +336,37 @@ impl Admin {
             },
             _ => {
                 let reason = format!(
-                    "there is no setting `{name}`; the settings are voters, replace_after, history_keep and history_size"
+                    "there is no setting `{name}`; the settings are voters, min_voters, replace_after, \
+                     history_keep and history_size"
                 );
                 return Err(AdminError::NotFound(reason));
             }
         };
         self.keyspace.configure(name, &value, author, timeout).await?;
         Ok(self.config())
+    }
+
+    /// Checks that the setting `voters` or `min_voters` may get this value.
+    async fn check_voter_count(&self, name: &str, count: u32, deadline: Instant) -> Result<(), AdminError> {
+        let Config { voters, min_voters, .. } = self.config();
+        if name == settings::VOTERS {
+            return match min_voters {
+                Some(min) if count < min && self.view.is_configured(settings::MIN_VOTERS) => {
+                    Err(AdminError::Invalid(format!("voters: {count} is below min_voters ({min}); lower that first")))
+                }
+                Some(_) | None => Ok(()),
+            };
+        }
+        if count > voters {
+            return Err(AdminError::Invalid(format!(
+                "min_voters: {count} is above voters ({voters}); raise that first"
+            )));
+        }
+        if !self.view.reaches(ClusterVersion::V4_0, deadline).await {
+            let why = "min_voters needs release 4.0 on all nodes; finish the upgrade first";
+            return Err(AdminError::Conflict(why.to_owned()));
+        }
+        Ok(())
     }
 
     /// Begins a backup that includes every earlier write. Returns its revision and its bytes.
@@ -458,9 +501,6 @@ impl Admin {
     }
 
     fn check_disk(&self) -> Check {
-        if let Some(file) = self.storage.corrupt_files().first() {
-            return Check::failed(format!("{} is corrupt: {}", file.path, file.reason));
-        }
         let StorageStatus { failed, disk, .. } = self.storage.status();
         let free = disk.free_bytes >> 20;
         let needed = disk.needed_bytes >> 20;
@@ -511,7 +551,29 @@ impl Admin {
         let takeover = self.lifecycle.takeover();
         let checks =
             [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
-        checks.map(|(name, check)| (name.to_owned(), check)).into()
+        checks.into_iter().chain(self.fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
+    }
+
+    /// The checks that fail only while a healthier node is ready, so that small faults never empty a load balancer.
+    fn fault_checks(&self) -> [(&'static str, Check); 3] {
+        let me = self.view.me();
+        let health = self.replication.health.current();
+        let (faults, is_excused) = match health.report(me) {
+            Some(report) => (report.faults(), !health.has_healthier_node_than(me)),
+            None => (self.replication.health.own_report(None).faults(), false),
+        };
+        let check = |kind: FaultKind, passed: &str| match faults.iter().find(|fault| fault.kind == kind) {
+            None => Check::passed(passed),
+            Some(fault) if is_excused => {
+                Check::passed(format!("this node {}, but no healthier node is ready", fault.message))
+            }
+            Some(fault) => Check::failed(format!("this node {}; see `muster doctor`", fault.message)),
+        };
+        [
+            ("lag", check(FaultKind::Lag, "this node is not far behind the leader")),
+            ("corruption", check(FaultKind::Corruption, "no corrupt file is known")),
+            ("clock", check(FaultKind::Clock, "no offset from the majority's clock is known")),
+        ]
     }
 
     /// The check of `/readyz/ring`: whether this node can serve all keys of the ring.
@@ -519,6 +581,9 @@ impl Admin {
         let takeover = self.lifecycle.takeover();
         if !takeover.ok {
             return takeover;
+        }
+        if let Some((_, failed)) = self.fault_checks().into_iter().find(|(_, check)| !check.ok) {
+            return failed;
         }
         let spares = self.ring.spares();
         match spares.iter().filter(|spare| spare.is_none()).count() {
@@ -542,8 +607,7 @@ impl Admin {
 
     /// How many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
-        let of_slots = self.ring.spares().into_iter().map(Option::unwrap_or_default);
-        u32::try_from(of_slots.fold(self.view.failures_tolerated(), usize::min)).unwrap_or(u32::MAX)
+        self.replication.health.current().failures_tolerated().try_into().unwrap_or(u32::MAX)
     }
 }
 

@@ -16,22 +16,20 @@ use muster_api::health::Check;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
 use crate::members::context::Context;
 use crate::members::roster::{Card, Phase};
 use crate::model::{Author, ClusterVersion};
 use crate::raft::Replication;
-use crate::raft::membership::census::{Census, Gap};
+use crate::raft::health::Blocker;
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
 
-/// The pause between two roll calls. It doubles up to the maximum, because most waits are short.
+/// The pause between two rounds of probes. It doubles up to the maximum, because most waits are short.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// A node that misses a roll call makes moves seem impossible, but it may only be slow or restarting. So a new node
-/// gives up only after this time.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long this node may take to catch up before a roll call.
+/// How long this node may take to catch up before it probes the others.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopping node tries to begin leaving. Docker kills a container after 10 s by default.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,7 +59,7 @@ impl Lifecycle {
         storage: Arc<Storage>,
     ) -> Self {
         let takeover = match card.borrow().phase {
-            Phase::Joining => Check::failed("this node is new, and has yet to hear from the other members"),
+            Phase::Joining => Check::failed("this node is new, and has not yet heard from the other members"),
             Phase::Serving | Phase::Leaving => Check::passed("this node has returned with its disk"),
         };
         Self { context, card, replication, keyspace, storage, takeover: Mutex::new(takeover) }
@@ -72,27 +70,47 @@ impl Lifecycle {
         self.takeover.lock().clone()
     }
 
-    /// Asks all members, and says whether the cluster would survive the loss of any node with its disk.
-    pub async fn safe_to_stop(&self) -> Check {
-        match self.census().await.map(|census| census.gaps()) {
-            Ok(gaps) if gaps.is_empty() => Check::passed("any one node may stop"),
-            Ok(gaps) => Check::failed(self.describe(gaps)),
-            Err(why) => Check::failed(why),
+    /// Probes all members, and says whether the cluster would survive the loss of `node` with its disk. Without a
+    /// `node`, it says that for every node.
+    pub async fn safe_to_stop(&self, node: Option<Uuid>) -> Check {
+        if let Err(why) = self.catch_up().await {
+            return Check::failed(why);
+        }
+        let health = self.replication.health.probe_all().await;
+        let (blockers, who) = match node {
+            Some(id) => (Vec::from_iter(health.why_must_not_stop(id)), self.replication.view.name(id)),
+            None => (health.blockers(), "any one node".to_owned()),
+        };
+        if blockers.is_empty() {
+            Check::passed(format!("{who} may stop"))
+        } else {
+            Check::failed(self.describe(&blockers))
         }
     }
 
-    /// On a new node, waits until the cluster has closed all gaps that it can close. The node is ready afterwards.
+    /// On a new node, waits until live nodes have the votes and slots of absent nodes. The node is ready afterwards.
+    /// There is no timeout: if slots have lost their quorum, only their owners or an operator can end the wait.
     pub(crate) async fn take_over(&self) {
         if self.takeover().ok {
             return;
         }
-        let gaps = self.lasting_gaps().await;
-        let message = match gaps.is_empty() {
-            true => "when this node joined, live nodes had all votes and slots".to_owned(),
-            false => format!("when this node joined, no other node could stop: {}", self.describe(gaps)),
-        };
-        log::info!("{message}");
-        *self.takeover.lock() = Check::passed(message);
+        let mut pause = MIN_PAUSE;
+        loop {
+            // After an error, the other checks say why this node has not caught up.
+            if self.catch_up().await.is_ok() {
+                let monitor = &self.replication.health;
+                monitor.note_joining();
+                let blockers = monitor.probe_all().await.why_new_node_waits(self.replication.view.me());
+                if blockers.is_empty() {
+                    break;
+                }
+                *self.takeover.lock() = Check::failed(self.describe(&blockers));
+            }
+            sleep(pause).await;
+            pause = MAX_PAUSE.min(pause * 2);
+        }
+        log::info!("this node has finished joining");
+        *self.takeover.lock() = Check::passed("this node has finished joining");
         self.enter(Phase::Serving);
         if let Err(error) = self.context.with_identity(|identity| identity.set_was_ready()).await {
             log::warn!("{error}; after a restart, this node waits like a new one");
@@ -134,33 +152,6 @@ impl Lifecycle {
         removed.map(|()| true).map_err(|refusal| refusal.to_string())
     }
 
-    /// Waits until the cluster has no gaps, or only such as it cannot close. Returns these.
-    async fn lasting_gaps(&self) -> Vec<Gap> {
-        let mut pause = MIN_PAUSE;
-        let mut stuck_since = Instant::now();
-        loop {
-            // After an error, the other checks say why this node has not caught up.
-            let census = self.census().await.ok();
-            let gaps = census.iter().flat_map(Census::gaps).collect::<Vec<_>>();
-            let is_full = self.storage.disk().borrow().is_full();
-            if census.is_none() || is_full || gaps.iter().any(Gap::closes) {
-                stuck_since = Instant::now();
-            } else if gaps.is_empty()
-                || census.is_some_and(|census| census.is_complete())
-                || stuck_since.elapsed() >= PATIENCE
-            {
-                return gaps;
-            }
-            if is_full {
-                *self.takeover.lock() = Check::failed("this node is new, and cannot take over while its disk is full");
-            } else if !gaps.is_empty() {
-                *self.takeover.lock() = Check::failed(self.describe(gaps));
-            }
-            sleep(pause).await;
-            pause = MAX_PAUSE.min(pause * 2);
-        }
-    }
-
     /// A leaving node keeps that phase.
     fn enter(&self, phase: Phase) {
         if self.card.borrow().phase != Phase::Leaving {
@@ -168,17 +159,12 @@ impl Lifecycle {
         }
     }
 
-    async fn census(&self) -> Result<Census, String> {
-        self.catch_up().await?;
-        Ok(self.replication.roll_call.census().await)
-    }
-
     async fn catch_up(&self) -> Result<(), String> {
         self.keyspace.linearize(Instant::now() + CATCH_UP_TIMEOUT).await.map_err(|error| error.to_string())
     }
 
-    fn describe(&self, gaps: Vec<Gap>) -> String {
-        let texts = gaps.into_iter().map(|gap| gap.describe(|ids| self.replication.view.names(ids)));
+    fn describe(&self, blockers: &[Blocker]) -> String {
+        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.name(id)));
         texts.collect::<Vec<_>>().join("; ")
     }
 }

@@ -1,5 +1,6 @@
 //! The metrics of replication, the log keyspace, the disk and gossip.
 
+use muster_api::health::FaultKind;
 use muster_cluster::swim::MemberState;
 use muster_common::metrics::Page;
 
@@ -12,6 +13,7 @@ impl Admin {
     /// Adds the metrics to `/metrics`.
     pub(crate) async fn collect(&self, into: &mut Page) {
         self.collect_replication(into);
+        self.collect_health(into);
         self.collect_keyspace(into);
         self.collect_disk(into);
         self.collect_gossip(into).await;
@@ -38,14 +40,32 @@ impl Admin {
             "Cluster version: 1 has the rules of release 3.4.",
             u32::from(self.view.version().0),
         );
-        into.gauge(
-            "muster_failures_tolerated",
-            "Nodes that may yet fail in both keyspaces.",
-            self.failures_tolerated(),
-        );
         let lag = |matched: Option<u64>| raft.last_log_index.saturating_sub(matched.unwrap_or(0));
         let lags = self.view.matched().into_iter().map(|(id, matched)| (id, lag(matched)));
         into.gauges("muster_replica_lag_entries", "Entries a replica is behind; on the leader.", "member", lags);
+    }
+
+    fn collect_health(&self, into: &mut Page) {
+        let monitor = &self.replication.health;
+        let health = monitor.current();
+        let own = health.report(self.view.me()).cloned().unwrap_or_else(|| monitor.own_report(None));
+        let tolerated = health.failures_tolerated();
+        into.gauge("muster_failures_tolerated", "Nodes that may still fail in both keyspaces.", tolerated);
+        let faults = own.faults();
+        let has = |kind: FaultKind| (kind.name(), u32::from(faults.iter().any(|fault| fault.kind == kind)));
+        let kinds = [FaultKind::DiskFull, FaultKind::Corruption, FaultKind::Lag, FaultKind::Clock];
+        into.gauges("muster_fault", "Whether this node has a fault.", "kind", kinds.map(has));
+        into.gauge(
+            "muster_lag_seconds",
+            "Time since this node last had all committed writes.",
+            own.lag.time.as_secs_f64(),
+        );
+        into.gauge("muster_lag_bytes", "Bytes of the log that this node has not applied.", own.lag.bytes);
+        into.gauge("muster_corrupt_files", "Files that reads have found corrupt.", self.storage.corrupt_files().len());
+        if let Some(offset_ms) = own.clock_offset_ms {
+            let help = "How far this node's clock is ahead of the majority's.";
+            into.gauge("muster_clock_offset_seconds", help, offset_ms as f64 / 1_000.0);
+        }
     }
 
     fn collect_keyspace(&self, into: &mut Page) {

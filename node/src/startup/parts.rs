@@ -210,6 +210,18 @@ impl Parts {
         failed.map(|(name, check)| (name, check.message)).collect()
     }
 
+    /// The response to `/cluster/status`, without HTTP.
+    #[cfg(simulated)]
+    pub fn status(&self) -> muster_api::cluster::Status {
+        self.admin.status()
+    }
+
+    /// Makes this node's disk count as full, or not.
+    #[cfg(simulated)]
+    pub fn simulate_full_disk(&self, is_full: bool) {
+        self.joining.storage.simulate_full_disk(is_full);
+    }
+
     /// Leaves the cluster for good, see [`Lifecycle::leave`]. [`Self::run`] must go on meanwhile.
     ///
     /// # Errors

@@ -332,6 +332,13 @@ impl Storage {
         self.ring_space.recheck_marks();
     }
 
+    /// Makes a simulated disk count as full, or not, by claiming all its space for a merge.
+    #[cfg(simulated)]
+    pub(crate) fn simulate_full_disk(&self, is_full: bool) {
+        let merge = if is_full { u64::MAX } else { 0 };
+        self.log.monitor().update(|measured| measured.needs(disk::DiskUser::Kv).merge = merge);
+    }
+
     /// Renames the folder with the records, and returns its new path. It must be closed.
     ///
     /// # Errors

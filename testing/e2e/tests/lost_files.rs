@@ -50,7 +50,7 @@ async fn no_lost_file_makes_a_key_absent() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_node_with_a_damaged_value_is_not_ready() {
+async fn a_lone_node_with_a_corrupt_value_says_so_and_stays_ready() {
     for (key, folder) in [("/kv/large", "state"), ("/d/large", "ring/state")] {
         let cluster = Cluster::start(1).await;
         let node = &cluster.nodes[0];
@@ -62,7 +62,8 @@ async fn a_node_with_a_damaged_value_is_not_ready() {
             cluster.http.get(node.url(key)).send().await.ok().filter(|answer| !answer.is_ok())
         })
         .await;
-        assert!(cluster.http.get(node.url("/readyz")).expect(503).await.text().contains("does not match its checksum"));
+        let checks = cluster.http.get(node.url("/readyz")).ok().await.text();
+        assert!(checks.contains("has corrupt data") && checks.contains("no healthier node is ready"), "{checks}");
     }
 }
 

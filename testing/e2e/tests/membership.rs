@@ -340,7 +340,13 @@ async fn the_configuration_is_replicated() {
     };
     assert_eq!(
         config(1).await,
-        Config { voters: 3, replace_after: "1m".to_owned(), history_keep: "1h".into(), history_size: "8GiB".into() }
+        Config {
+            voters: 3,
+            min_voters: Some(3),
+            replace_after: "1m".to_owned(),
+            history_keep: "1h".into(),
+            history_size: "8GiB".into()
+        }
     );
     let put = |node: usize, name: &str, value: &str| {
         let body = json!({"value": value}).to_string();

@@ -6,13 +6,13 @@ use muster_api::cluster::{Member, MemberState, Status};
 use uuid::Uuid;
 
 use super::{Evidence, Level, Report, statuses};
-use crate::views::NodeView;
+use crate::views::{NodeView, current};
 use crate::words::state_text;
 
 /// The reason for a missing connection begins with this if the peer has answered.
 const DECLINED: &str = "declined";
 
-impl Report {
+impl Report<'_> {
     pub(super) fn silence(&mut self, evidence: &Evidence) {
         if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.answer.is_err()) {
             let what = "no node is known, because the registry does not answer";
@@ -22,36 +22,30 @@ impl Report {
             let what = format!("no node of the cluster `{}` is known", evidence.cluster);
             return self.add(Level::Critical, what, "Start nodes, or name one with --endpoint.");
         }
+        let members: Vec<Member> = current(&self.members).cloned().collect();
         let mut unreachable = Vec::new();
-        for node in evidence.nodes.iter().chain(&self.unasked_silent_peers(evidence)) {
-            let Err(why) = &node.status else { continue };
-            if node.health.as_ref().is_some_and(|health| !health.ok) {
-                continue; // It is up, and `readiness` says what it lacks.
+        for member in &members {
+            let failure = failure_at(evidence, &member.http);
+            if self.up_elsewhere.contains(&member.id) {
+                unreachable.extend(failure.map(|_| format!("{} ({})", member.name, member.http)));
+            } else if !self.reached.contains(&member.id) && !self.explained.contains(&member.id) {
+                self.member_is_down(member, failure, evidence);
             }
-            let member = self.members.iter().find(|member| member.http == node.address);
-            let name = member.map_or(node.address.clone(), |member| format!("{} ({})", member.name, node.address));
-            if member.is_some_and(|member| self.up_elsewhere.contains(&member.id)) {
-                unreachable.push(name);
-                continue;
+        }
+        for node in &evidence.nodes {
+            // The address of a former member needs no finding: that node has been replaced or removed.
+            let is_known = self.members.iter().any(|member| member.http == node.address);
+            if let Some(why) = failure_at(evidence, &node.address)
+                && !is_known
+            {
+                let mut advice = how_to_reach(why).to_owned();
+                let mut level = Level::Warning;
+                if self.reached.is_empty() {
+                    advice += " Or name another node with --endpoint, or a registry with --registry-address.";
+                    level = Level::Critical;
+                }
+                self.add(level, format!("{} does not answer: {why}", node.address), advice);
             }
-            let advice = match why {
-                why if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) => {
-                    "Check your --secret, --profile or --user."
-                }
-                why if why.contains("refused") => "Nothing listens there. Start the node, or look into its log.",
-                why if why.contains("no answer") => {
-                    "The process hangs, or the network is cut. Check that it runs, and look into its log."
-                }
-                _ => "Look into its log.",
-            };
-            let advice = match self.reached.is_empty() {
-                true => {
-                    format!("{advice} Or name another node with --endpoint, or a registry with --registry-address.")
-                }
-                false => advice.to_owned(),
-            };
-            let level = if self.reached.is_empty() { Level::Critical } else { Level::Warning };
-            self.add(level, format!("{name} does not answer: {why}"), advice);
         }
         if !unreachable.is_empty() {
             let what = format!("not reachable from here, but connected to the other nodes: {}", unreachable.join(", "));
@@ -60,14 +54,22 @@ impl Report {
         }
     }
 
-    /// Views of the silent peers that this command has not asked itself, as with `--no-discovery`.
-    fn unasked_silent_peers(&self, evidence: &Evidence) -> Vec<NodeView> {
-        let was_asked = |member: &Member| {
-            self.reached.contains(&member.id) || evidence.nodes.iter().any(|node| node.address == member.http)
+    /// Reports a member that answers neither this command nor the other nodes. `failure` is the error of this command.
+    fn member_is_down(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
+        let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
+        let successor = self.members.iter().find(has_address);
+        // A node that is starting or has left answers only `/readyz`, and `readiness` reports that.
+        let is_unready = evidence.nodes.iter().any(|node| node.address == member.http && is_only_unready(node));
+        let why = match (successor, failure) {
+            (Some(successor), _) => format!("{} has its address now", successor.name),
+            (None, _) if is_unready => return,
+            (None, Some(why)) => why.to_owned(),
+            (None, None) => "the other nodes get no answer".to_owned(),
         };
-        let silent = self.members.iter().filter(|member| evidence.silent_peers.contains(&member.id));
-        let unasked = silent.filter(|member| !member.http.is_empty() && !was_asked(member));
-        unasked.map(|member| NodeView::silent(member.http.clone(), "another node got no answer".to_owned())).collect()
+        let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
+        let what = format!("{} does not answer{at}: {why}", self.label(member.id));
+        let advice = format!("{} If it is gone for good, start a new node, which replaces it.", how_to_reach(&why));
+        self.add_cause(member.id, Level::Warning, what, advice);
     }
 
     pub(super) fn streams(&mut self, evidence: &Evidence) {
@@ -86,11 +88,13 @@ impl Report {
                 }
             }
         }
+        let explained = self.explained.clone();
         for ((from, to), why) in &cut {
             let both = cut.contains_key(&(*to, *from));
-            if both && from > to {
+            if both && from > to || explained.contains(from) || explained.contains(to) {
                 continue;
             }
+            self.explained.extend([from, to]);
             let from = self.name(*from);
             let to = self.name(*to);
             let what = match both {
@@ -134,6 +138,9 @@ impl Report {
             let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
             let doubting: Vec<Uuid> =
                 states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
+            if self.explained.contains(&id) {
+                continue;
+            }
             if self.reached.contains(&id) && !doubting.is_empty() {
                 let what = format!("{name} is up, but {} cannot reach it by gossip", self.names(&doubting));
                 let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
@@ -148,5 +155,28 @@ impl Report {
                 );
             }
         }
+    }
+}
+
+/// Why this command got no answer at an address; `None` if it got one, or did not ask.
+fn failure_at<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
+    let asked = evidence.nodes.iter().filter(|node| node.address == address && !is_only_unready(node));
+    asked.filter_map(|node| node.status.as_ref().err()).map(String::as_str).next()
+}
+
+fn is_only_unready(node: &NodeView) -> bool {
+    node.status.is_err() && node.health.as_ref().is_some_and(|health| !health.ok)
+}
+
+/// The advice for an error of a request.
+fn how_to_reach(why: &str) -> &'static str {
+    if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) {
+        "Check your --secret, --profile or --user, and the clocks of both machines."
+    } else if why.contains("refused") {
+        "Nothing listens there. Start the node, or look into its log."
+    } else if why.contains("no answer") {
+        "The process hangs, or the network is cut. Check that it runs, and look into its log."
+    } else {
+        "Check that it runs, and look into its log."
     }
 }

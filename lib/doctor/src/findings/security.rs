@@ -11,7 +11,7 @@ const DAY: i64 = 24 * 3_600;
 const SOON: i64 = 14 * DAY;
 const ADVICE: &str = "One secret closes all ports: see docs/operations/secret.md.";
 
-impl Report {
+impl Report<'_> {
     pub(super) fn security(&mut self, evidence: &Evidence) {
         let nodes: Vec<(&str, &Security)> =
             statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();

@@ -1,9 +1,9 @@
 //! For each finding, the answers that lead to it.
 
-use muster_api::cluster::{Disk, Link, Members, Replica, Security};
-use muster_api::health::Health;
+use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
+use muster_api::health::{Fault, FaultKind, Health, MemberHealth};
 use muster_api::registry::Cluster;
-use muster_api::ring::{KeptDeletes, Ring, RingNode};
+use muster_api::ring::KeptDeletes;
 
 use super::*;
 use crate::views::{NodeView, Registered, RegistryView};
@@ -43,6 +43,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         learners: Vec::new(),
         failures_tolerated: 1,
         voter_failures_tolerated: None,
+        health: Vec::new(),
         security: None,
         keys: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
@@ -147,10 +148,82 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
         evidence.nodes.truncate(asked);
         let found = found(&evidence);
         let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
-        let [(_, cause), (_, consequence)] = warnings[..] else { panic!("{found:?}") };
-        assert!(cause.starts_with("n3 (h:3) does not answer"), "{cause}");
-        assert_eq!(consequence, "no failure is tolerated now: 2 of 3 voters are up");
+        let [(_, what)] = warnings[..] else { panic!("{found:?}") };
+        assert!(what.starts_with("n3 (00000003) does not answer at h:3: "), "{what}");
+        assert!(what.ends_with("; no further failure is tolerated"), "{what}");
     }
+}
+
+#[test]
+fn a_dead_member_is_named_by_its_id_and_not_by_its_address() {
+    let mut evidence = well();
+    kill(&mut evidence, 3);
+    evidence.nodes[2].address = "h:2".to_owned();
+    for node in &mut evidence.nodes[..2] {
+        node.members.as_mut().unwrap().members[2].http = "h:2".to_owned();
+    }
+    let what = "n3 (00000003) does not answer at h:2: n2 has its address now; no further failure is tolerated";
+    assert_eq!(found(&evidence), [(Level::Warning, what.to_owned())]);
+}
+
+#[test]
+fn a_replaced_member_has_no_finding() {
+    let mut evidence = well();
+    for node in &mut evidence.nodes {
+        let members = &mut node.members.as_mut().unwrap().members;
+        members.push(Member {
+            id: id(4),
+            http: "h:4".to_owned(),
+            role: None,
+            state: MemberState::Failed,
+            ..members[0].clone()
+        });
+    }
+    evidence.nodes.push(NodeView::silent("h:4".to_owned(), "Connection refused".to_owned()));
+    assert_eq!(found(&evidence), found(&well()));
+}
+
+#[test]
+fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
+    let diagnose_with = |kind, may_stop| {
+        let mut evidence = well();
+        let faults = vec![Fault { kind, message: "has a fault".to_owned() }];
+        for n in 1..=3 {
+            change(&mut evidence, n, |status| {
+                status.failures_tolerated = 0;
+                status.health =
+                    vec![MemberHealth { id: id(3), faults: faults.clone(), may_stop, ..MemberHealth::default() }];
+            });
+        }
+        evidence.nodes[2].health = Some(Health::of(BTreeMap::from([("lag".to_owned(), Check::failed("a fault"))])));
+        let findings = diagnose(&evidence);
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!(finding.what, "n3 (00000003) has a fault; no further failure is tolerated");
+        finding.advice.clone()
+    };
+    diagnose_with(FaultKind::Lag, true);
+    diagnose_with(FaultKind::Clock, true);
+    assert!(
+        diagnose_with(FaultKind::Corruption, true).contains("once `muster wait safe-to-stop=00000003` succeeds, stop")
+    );
+    assert!(diagnose_with(FaultKind::Corruption, false).starts_with("Keep it running"));
+}
+
+#[test]
+fn the_advice_for_a_lost_quorum_counts_the_newest_voters() {
+    let mut evidence = well();
+    for n in 1..=3 {
+        change(&mut evidence, n, |status| {
+            (status.leader, status.no_leader_reason) = (None, Some("no majority".into()))
+        });
+    }
+    change(&mut evidence, 3, |status| {
+        status.last_log_index += 1;
+        status.voters[0].id = id(4);
+        status.voters[1].id = id(5);
+    });
+    let first = &diagnose(&evidence)[0];
+    assert!(first.advice.starts_with("2 of 3 voters must be up"), "{}", first.advice);
 }
 
 #[test]
@@ -210,8 +283,7 @@ fn the_ring_has_findings_of_its_own() {
         ring.failures_tolerated = 0;
         ring.nodes[2].alive = false;
     });
-    let what =
-        "7 of 1024 slots of the ring have too few live owners, because n3 is away: most requests for their keys fail";
+    let what = "7 of 1024 slots of the ring have too few live owners, because n3 (00000003) is down: most requests for their keys fail";
     assert_eq!(unavailable, [(Level::Critical, what.to_owned())]);
     let moving = found(&|ring| ring.moving = 1);
     assert_eq!(moving, [(Level::Note, "1 slot of the ring is still to move".to_owned())]);
@@ -232,8 +304,9 @@ fn without_a_majority_the_missing_voters_are_named() {
     change(&mut evidence, 3, |status| (status.leader, status.no_leader_reason) = (None, Some("no majority".into())));
     let first = &diagnose(&evidence)[0];
     assert_eq!((first.level, &*first.what), NO_LEADER);
-    let advice = "2 of 3 voters must be up. Bring back enough of n1, n2.";
+    let advice = "2 of 3 voters must be up. Bring back enough of n1 (00000001), n2 (00000002).";
     assert!(first.advice.starts_with(advice), "{}", first.advice);
+    assert_eq!(found(&evidence).len(), 1);
 }
 
 #[test]
@@ -260,6 +333,7 @@ fn two_voters_need_a_third() {
     let mut evidence = well();
     evidence.nodes.pop();
     for n in 1..=2 {
+        evidence.nodes[n - 1].members.as_mut().unwrap().members.pop();
         change(&mut evidence, n, |status| {
             status.voters.pop();
             status.network.retain(|link| link.id != id(3));
@@ -331,7 +405,7 @@ fn a_full_disk_comes_before_a_slow_one() {
     change(&mut evidence, 1, |status| status.disk.sync_ms_p99 = 400.0);
     change(&mut evidence, 3, |status| status.disk.full = true);
     let found = found(&evidence);
-    assert!(found[0].1.contains("disk of n3 is full") && found[1].1.contains("disk of n1 is slow"), "{found:?}");
+    assert!(found[0].1.contains("n3 (00000003) is full") && found[1].1.contains("n1 (00000001) is slow"), "{found:?}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use muster_api::cluster::{self, MemberState, Role};
+use muster_api::health::FaultKind;
 use muster_etcd_wire::messages::{
     Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
     HashRequest, HashResponse, HealthRequest, HealthResponse, Member, MemberListRequest, MemberRequest,
@@ -85,16 +86,30 @@ fn replica(call: &Call, id: u64) -> Option<cluster::Member> {
     replicas(call).find(|member| short(member.id) == id)
 }
 
-/// `Alarm`. A node has the alarm `NOSPACE` while its disk is full, and clears it by itself.
+/// `Alarm`. Lists the alarms of all members, which raise and clear them by themselves.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     call.app.gate.allow(&call.caller, if request.action == AlarmAction::GET { Level::User } else { Level::Root })?;
     if request.action == AlarmAction::ACTIVATE {
         return Err(Status::new(Code::FailedPrecondition, "Muster raises and clears its alarms by itself"));
     }
-    let status = call.app.admin.status();
-    let is_raised = status.disk.full && request.action == AlarmAction::GET && request.alarm != AlarmType::CORRUPT;
-    let alarms = is_raised.then(|| Alarm { member_id: short(status.id), alarm: AlarmType::NOSPACE });
-    Ok(AlarmResponse { header: call.now(), alarms: alarms.into_iter().collect() })
+    let mut alarms = if request.action == AlarmAction::GET { alarms(&call.app.admin.status()) } else { Vec::new() };
+    alarms.retain(|alarm| request.alarm == AlarmType::NONE || request.alarm == alarm.alarm);
+    Ok(AlarmResponse { header: call.now(), alarms })
+}
+
+fn alarms(status: &cluster::Status) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    for member in &status.health {
+        for fault in &member.faults {
+            let alarm = match fault.kind {
+                FaultKind::DiskFull => AlarmType::NOSPACE,
+                FaultKind::Corruption => AlarmType::CORRUPT,
+                FaultKind::Lag | FaultKind::Clock | FaultKind::Other => continue,
+            };
+            alarms.push(Alarm { member_id: short(member.id), alarm });
+        }
+    }
+    alarms
 }
 
 /// `Status`.
@@ -105,8 +120,11 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
     if status.leader.is_none() {
         errors.push(Status::NO_LEADER.message.into());
     }
-    if status.disk.full {
-        errors.push(format!("memberID:{} alarm:NOSPACE ", short(status.id)));
+    for Alarm { member_id, alarm } in alarms(&status) {
+        if member_id == short(status.id) {
+            let name = if alarm == AlarmType::NOSPACE { "NOSPACE" } else { "CORRUPT" };
+            errors.push(format!("memberID:{member_id} alarm:{name} "));
+        }
     }
     Ok(StatusResponse {
         header: call.now(),

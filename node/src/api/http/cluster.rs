@@ -21,6 +21,7 @@ use super::query::Query;
 use super::{answer, body, caller};
 use crate::api::gate::{Denial, Level};
 use crate::api::{AppState, security};
+use crate::service::admin::AdminError;
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const MAX_REVISION: u64 = 1 << 52;
@@ -88,14 +89,26 @@ pub(super) fn own_status(app: &AppState) -> Status {
 
 /// Say whether another node may stop.
 ///
-/// This node asks all members. `ok` means that both keyspaces would survive the loss of any one node with its disk.
+/// This node probes all members. `ok` means that both keyspaces would keep a healthy quorum after the loss of any one
+/// node with its disk.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/cluster/safe-to-stop", tag = "cluster", operation_id = "safeToStop",
-    responses((status = 200, body = Check, description = "The answer, with its reason."), BadRequest, Overloaded),
+    params(("node" = Option<Uuid>, Query, description = "Ask only about this member, which may be unhealthy itself.")),
+    responses(
+        (status = 200, body = Check, description = "The answer, with its reason."),
+        BadRequest, NotFound, Overloaded,
+    ),
 ))]
 pub(super) async fn safe_to_stop(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    Query::none(request)?;
-    Ok(answer::ok(&app.admin.lifecycle.safe_to_stop().await))
+    let mut query = Query::parse(request.query_string())?;
+    let node = query.id("node")?;
+    query.finish()?;
+    if let Some(id) = node
+        && app.admin.members().members.iter().all(|member| member.id != id)
+    {
+        return Err(AdminError::NotFound(format!("there is no member {id}")).into());
+    }
+    Ok(answer::ok(&app.admin.lifecycle.safe_to_stop(node).await))
 }
 
 /// The last ten minutes of this node.

@@ -136,10 +136,10 @@ fn liveness(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
 
 fn readiness(request: &HttpRequest, health: &Health, local_reads: &Check) -> Result<HttpResponse, ApiError> {
     let Some(probe) = EtcdProbe::parse(request)? else { return Ok(json(health)) };
-    let failure = health.checks.iter().find(|(name, check)| !check.ok && *name != "disk");
+    let failure = health.checks.iter().find(|(name, check)| !check.ok && *name != "disk" && *name != "corruption");
     probe.answer(vec![
-        // Muster has no alarm for damaged data, and its learners serve all calls.
-        ("data_corruption", None),
+        ("data_corruption", health.checks.get("corruption")),
+        // Muster's learners serve all calls.
         ("non_learner", None),
         ("serializable_read", Some(local_reads)),
         ("linearizable_read", failure.map(|(_, check)| check)),

@@ -178,7 +178,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         waiting: layout.slots.iter().zip(&target).filter(will_move).count(),
         unchanged_ms: whole(app.ring.unchanged_for()),
         unavailable: spares.iter().filter(|spare| spare.is_none()).count(),
-        failures_tolerated: spares.into_iter().min().flatten().unwrap_or_default(),
+        failures_tolerated: app.admin.replication.health.current().ring_failures_tolerated().unwrap_or_default(),
         needed_zones: zones.into_iter().map(str::to_owned).collect(),
         kept_deletes: None,
         horizon_ms: milliseconds(layout.horizon),

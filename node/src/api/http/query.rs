@@ -71,6 +71,11 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// Takes the id of a node.
+    pub(super) fn id(&mut self, name: &str) -> Result<Option<uuid::Uuid>, ApiError> {
+        self.text(name).map(|text| text.parse().map_err(|_| bad(name, &text, "write the id of a member"))).transpose()
+    }
+
     /// Takes a whole number.
     pub(super) fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };

@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::probation::Probations;
-use super::rules::{self, CAUGHT_UP, Life, MembershipChange, View};
+use super::rules::{self, Life, MembershipChange, View};
 use crate::members::roster::Roster;
 use crate::model::settings;
+use crate::raft::health::HealthMonitor;
 use crate::raft::read_index::ReadIndex;
-use crate::raft::roll_call::RollCall;
 use crate::raft::transfer::Transfer;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
@@ -29,13 +29,16 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Watches the members, and changes their roles while this node leads.
 pub(in crate::raft) struct Controller {
     cluster: Arc<ClusterView>,
-    roll_call: RollCall,
+    health: Arc<HealthMonitor>,
+    calls: Calls,
     transfer: Transfer,
     reads: ReadIndex,
     /// Since when each node has been absent, as this leader saw it. A new leader starts over, which only delays changes.
     absent: Streaks,
     /// Since when each replica has kept up with the log, in the same way.
     caught_up: Streaks,
+    /// Since when each node has had a fault, in the same way.
+    faulty: Streaks,
     probations: Probations,
     last_voters: BTreeSet<Uuid>,
     last_leader: Option<Uuid>,
@@ -59,14 +62,16 @@ impl Streaks {
 }
 
 impl Controller {
-    pub(in crate::raft) fn new(roll_call: RollCall, transfer: Transfer, reads: ReadIndex) -> Self {
+    pub(in crate::raft) fn new(calls: Calls, transfer: Transfer, reads: ReadIndex) -> Self {
         Self {
             cluster: transfer.view.clone(),
-            roll_call,
+            health: transfer.health.clone(),
+            calls,
             transfer,
             reads,
             absent: Streaks::default(),
             caught_up: Streaks::default(),
+            faulty: Streaks::default(),
             probations: Probations::default(),
             last_voters: BTreeSet::new(),
             last_leader: None,
@@ -97,6 +102,7 @@ impl Controller {
             if leadership.borrow().leader != Some(cluster.me()) || !cluster.eligibility.borrow().may_campaign {
                 self.absent = Streaks::default();
                 self.caught_up = Streaks::default();
+                self.faulty = Streaks::default();
                 continue;
             }
             let view = self.look();
@@ -104,7 +110,7 @@ impl Controller {
                 let result = self.make(&view, &change).await;
                 self.log(&change, result);
             }
-            remind_removed(&cluster, &self.roll_call.calls);
+            remind_removed(&cluster, &self.calls);
         }
     }
 
@@ -117,7 +123,8 @@ impl Controller {
         let deposed = self.last_leader.filter(|_| priority(self.last_leader) > priority(leader));
         // A healthy node can lose its vote, too, for example to balance the zones.
         let is_alive = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive);
-        let demoted = self.last_voters.difference(&voters).filter(|id| !is_alive(id) || self.absent.0.contains_key(id));
+        let is_unwell = |id: &&Uuid| !is_alive(id) || self.absent.0.contains_key(id) || self.faulty.0.contains_key(id);
+        let demoted = self.last_voters.difference(&voters).filter(is_unwell);
         // A node that catches up sees the changes of the past.
         if self.reads.has_caught_up() {
             for id in demoted.chain(&deposed) {
@@ -135,15 +142,13 @@ impl Controller {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
         let learners: BTreeSet<Uuid> = membership.non_write_voter_ids().map(Uuid::from).collect();
-        let lag = |id: Uuid| {
-            let matched = (*metrics.replication.as_ref()?.get(&NodeId(id))?)?;
-            Some(metrics.last_log_index?.saturating_sub(matched.index))
-        };
+        let health = self.health.current();
         let last_answer = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
 
         let roster = cluster.roster();
         let known: BTreeSet<Uuid> = roster.members.keys().chain(&voters).chain(&learners).copied().collect();
         self.absent.0.retain(|id, _| known.contains(id));
+        self.faulty.0.retain(|id, _| known.contains(id));
         let mut nodes = BTreeMap::new();
         for id in known {
             let entry = roster.members.get(&id);
@@ -164,7 +169,7 @@ impl Controller {
             }
             // A departing node only hands off its data. An older release stops once it applies the cluster version.
             let stays = !cluster.is_departing(id) && card.version >= cluster.version();
-            let keeps_up = answers && lag(id).is_some_and(|lag| lag <= CAUGHT_UP) && stays;
+            let keeps_up = answers && self.health.lag_of(id).is_some_and(|lag| lag.is_caught_up()) && stays;
             // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
             let removed =
                 if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };
@@ -177,7 +182,7 @@ impl Controller {
                 eligible: !removed && (voters.contains(&id) || may_learn),
                 caught_up_for: self.caught_up.note(id, keeps_up),
                 probation: self.probations.of(id, now),
-                is_full: cluster.full_disks.is_full(id),
+                faulty_for: self.faulty.note(id, health.report(id).is_some_and(|report| !report.is_healthy())),
                 zone: card.zone,
                 priority: card.priority,
             };
@@ -191,6 +196,8 @@ impl Controller {
             learners,
             nodes,
             wanted_voters: settings::voters(&configuration),
+            min_voters: settings::min_voters(&configuration),
+            has_replacement: health.has_replacement(),
             replace_after: settings::replace_after(&configuration),
         }
     }
@@ -207,8 +214,8 @@ impl Controller {
             MembershipChange::SetVoters(voters) => {
                 // A node that has just died still seems alive. With its vote, the cluster could lose its majority.
                 let expected = view.alive(voters);
-                let present = self.roll_call.ask(&expected).await;
-                if let Some(silent) = expected.iter().find(|id| !present.contains_key(id)) {
+                let up = self.health.find_up(&expected, Duration::MAX).await;
+                if let Some(silent) = expected.difference(&up).next() {
                     return Err(format!("{} does not answer", roster.name(*silent)));
                 }
                 ChangeMembers::ReplaceAllVoters(ids(voters))

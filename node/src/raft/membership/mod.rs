@@ -1,10 +1,8 @@
-//! Which nodes replicate and vote: the `rules` decide, and the `controller` carries them out on the
-//! leader. The `census` says whether the cluster can do without a node.
+//! Which nodes replicate and vote: the `rules` decide, and the `controller` carries them out on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(crate) mod census;
 pub(super) mod controller;
 mod probation;
 pub(super) mod rules;

@@ -4,7 +4,8 @@
 //! voters       learners   event              next voters
 //! a b c d e    f          e stops            a b c d f     at once
 //! a b c d e               d and e die        a b c         after 10 s
-//! a b c                   c dies             a b c         never fewer than three
+//! a b c                   c dies             a b c         never fewer than three, or `min_voters`
+//! a b c        d          c has a fault      a b d         after 10 s
 //! a1 a2 a3 b1  c1         a third zone       a1 b1 c1      the loss of any zone leaves a majority
 //! ```
 //!
@@ -12,7 +13,7 @@
 //! 1. An interrupted change is finished first.
 //! 2. A live member that does not replicate yet becomes a learner.
 //! 3. The best live nodes vote, see [`best_voters`]. The live voters are a majority before and after each change.
-//! 4. The leader forgets learners that were removed, or stay dead for `replace_after`.
+//! 4. The leader forgets learners that were removed, were replaced by a new node, or stay dead for `replace_after`.
 //! 5. A steady voter of higher priority takes over the leadership.
 
 use std::cmp::Reverse;
@@ -21,15 +22,12 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-/// A replica this close to the end of the log has caught up: at the usual rate of writes, the rest takes a fraction of
-/// a second.
-pub(crate) const CAUGHT_UP: u64 = 1_000;
 /// The fewest voters, and the fewest zones, that tolerate a failure.
 pub(crate) const MIN_VOTERS: usize = 3;
 /// How long a learner waits for a second one if its vote would make the number of voters even. Two voters tolerate no
 /// more failures than one, so learners are promoted in pairs if possible.
 pub(super) const PAIR_WAIT: Duration = Duration::from_secs(2);
-/// How long an absent voter keeps its vote: longer than the restart of a process.
+/// How long an absent or faulty voter keeps its vote: longer than the restart of a process.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
 /// How long a voter keeps up with the log before its priority makes it the leader.
 pub(super) const STEADY: Duration = Duration::from_secs(10);
@@ -47,6 +45,10 @@ pub(super) struct View {
     /// All voters and learners, and the other nodes that gossip knows.
     pub(super) nodes: BTreeMap<Uuid, Node>,
     pub(super) wanted_voters: usize,
+    /// Absent voters keep their votes if fewer than this many would remain. At most `wanted_voters`.
+    pub(super) min_voters: usize,
+    /// Whether a new node waits to take the place of the next node that goes down.
+    pub(super) has_replacement: bool,
     /// How long a dead node stays a learner.
     pub(super) replace_after: Duration,
 }
@@ -61,8 +63,8 @@ pub(super) struct Node {
     pub(super) caught_up_for: Option<Duration>,
     /// How long it must keep up before it gets a role back that it has lost repeatedly.
     pub(super) probation: Duration,
-    /// Whether its disk is full.
-    pub(super) is_full: bool,
+    /// How long it has had a fault: a full disk, corruption, a far lag or a wrong clock. `None`: it has no fault.
+    pub(super) faulty_for: Option<Duration>,
     /// Empty: the node is a zone of its own.
     pub(super) zone: String,
     pub(super) priority: i32,
@@ -122,7 +124,7 @@ impl Node {
 
     /// Whether it should get a new role.
     fn is_healthy(&self) -> bool {
-        self.life == Life::Alive && !self.is_full && self.caught_up_for >= Some(self.probation)
+        self.life == Life::Alive && self.faulty_for.is_none() && self.caught_up_for >= Some(self.probation)
     }
 
     /// Whether it may lead.
@@ -158,9 +160,9 @@ fn voters(view: &View) -> Option<MembershipChange> {
 
 /// The nodes that should vote. The earlier goals outrank the later ones:
 ///
-/// 1. While three zones are alive, the loss of any zone leaves a majority.
-/// 2. There are three voters, even if that takes unhealthy learners or absent voters. Fewer may be wanted.
-/// 3. As many healthy nodes vote as are wanted.
+/// 1. There are `min_voters` voters, even if that takes unhealthy learners or absent voters.
+/// 2. While three zones are alive, the loss of any zone leaves a majority.
+/// 3. As many healthy nodes vote as are wanted. A faulty voter keeps its vote until a healthy learner can take it.
 fn best_voters(view: &View) -> BTreeSet<Uuid> {
     let is_fit = |(id, node): &Candidate<'_>| view.voters.contains(id) || node.is_healthy();
     let caught_up = view.among(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
@@ -168,7 +170,9 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
     // A removed leader hands over first.
     live.retain(|(id, node)| **id == view.leader || node.eligible && node.life == Life::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
-        Reverse((*id == view.leader, is_fit(candidate), view.prefers(node), node.priority, view.voters.contains(id)))
+        let is_sound = node.faulty_for < Some(GRACE);
+        let is_voter = view.voters.contains(id);
+        Reverse((*id == view.leader, is_fit(candidate), is_sound, view.prefers(node), node.priority, is_voter))
     });
     let fit: Vec<Candidate<'_>> = live.iter().copied().filter(is_fit).collect();
 
@@ -177,16 +181,19 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
     // A lone voter needs a second one to hand over.
     let hands_over = fit.iter().any(|(_, node)| view.prefers(node));
     let most = view.wanted_voters.max(1 + usize::from(hands_over)).min(fit.len());
-    if let Some(healthy) = (fewest..=most).rev().find_map(|seats| choose(&fit, seats, by_zone)) {
-        return healthy;
-    }
-    if let Some(alive) = choose(&live, fewest, by_zone) {
-        return alive;
-    }
+    let healthy = (fewest..=most).rev().find_map(|seats| choose(&fit, seats, by_zone));
+    let mut chosen = healthy.or_else(|| choose(&live, fewest, by_zone)).unwrap_or_default();
+
+    // Fill the seats that are still missing, with live nodes first, and then with the voters that were seen last.
     let mut absent: Vec<Candidate<'_>> = view.among(&view.voters).collect();
     absent.retain(|(_, node)| node.eligible && node.life != Life::Alive);
     absent.sort_by_key(|(_, node)| node.absent_for());
-    live.into_iter().chain(absent).take(fewest).map(|(id, _)| *id).collect()
+    for (id, _) in live.into_iter().chain(absent) {
+        if chosen.len() < fewest.max(view.min_voters) {
+            chosen.insert(*id);
+        }
+    }
+    chosen
 }
 
 /// Gives the seats to the first candidates. `by_zone`: each zone gets less than half. `None`: seats would stay empty.
@@ -226,7 +233,16 @@ fn is_premature(view: &View, next: &BTreeSet<Uuid>) -> bool {
 fn lost_learners(view: &View) -> Option<MembershipChange> {
     let is_lost = |(_, node): &Candidate<'_>| !node.eligible || node.absent_for() >= Some(view.replace_after);
     let lost: BTreeSet<Uuid> = view.among(&view.learners).filter(is_lost).map(|(id, _)| *id).collect();
-    (!lost.is_empty()).then_some(MembershipChange::Forget(lost))
+    if !lost.is_empty() {
+        return Some(MembershipChange::Forget(lost));
+    }
+    if !view.has_replacement {
+        return None;
+    }
+    // One at a time, because a new node replaces only one learner.
+    let is_down = |node: &Node| matches!(node.life, Life::Stopped(_)) || node.absent_for() >= Some(GRACE);
+    let (replaced, _) = view.among(&view.learners).find(|(_, node)| is_down(node))?;
+    Some(MembershipChange::Forget([*replaced].into()))
 }
 
 fn better_leader(view: &View) -> Option<MembershipChange> {
@@ -239,9 +255,4 @@ fn better_leader(view: &View) -> Option<MembershipChange> {
     };
     let deputy = || steady_voters().find(|(id, _)| seats_better_learner(**id) && !seats_better_learner(view.leader));
     best.or_else(deputy).map(|(id, _)| MembershipChange::HandOver(*id))
-}
-
-/// How many more voters may fail before no majority is left.
-pub(crate) fn failures_tolerated(voters: usize, live: usize) -> usize {
-    live.saturating_sub(voters / 2 + 1)
 }

@@ -25,7 +25,7 @@ fn healthy() -> Node {
         eligible: true,
         caught_up_for: Some(LONG),
         probation: Duration::ZERO,
-        is_full: false,
+        faulty_for: None,
         zone: String::new(),
         priority: 0,
     }
@@ -40,6 +40,8 @@ fn cluster(voters: u128, learners: u128) -> View {
         joint: false,
         nodes: (1..=voters + learners).map(|number| (id(number), healthy())).collect(),
         wanted_voters: 5,
+        min_voters: 1,
+        has_replacement: false,
         replace_after: Duration::from_secs(300),
     }
 }
@@ -134,9 +136,34 @@ fn absent_voters_lose_their_votes_down_to_three() {
 }
 
 #[test]
+fn absent_voters_keep_their_votes_down_to_the_minimum() {
+    let two_down =
+        |learners| cluster(5, learners).with_life(4, Life::Silent(LONG)).with_life(5, Life::Silent(2 * LONG));
+    assert_voters(View { min_voters: 5, ..two_down(0) }, &[1, 2, 3, 4, 5]);
+    assert_voters(View { min_voters: 5, ..two_down(1) }, &[1, 2, 3, 4, 6]);
+    assert_voters(View { min_voters: 5, ..cluster(5, 0).in_zones("aaabc") }, &[1, 2, 3, 4, 5]);
+    assert_voters(View { min_voters: 5, ..cluster(5, 0).with(5, |node| node.eligible = false) }, &[1, 2, 3, 4]);
+}
+
+#[test]
+fn a_healthy_learner_takes_the_vote_of_a_faulty_voter() {
+    let faulty = |learners, time| cluster(5, learners).with(2, |node| node.faulty_for = Some(time));
+    assert_voters(faulty(1, GRACE), &[1, 3, 4, 5, 6]);
+    assert_voters(faulty(1, GRACE / 2), &[1, 2, 3, 4, 5]);
+    assert_voters(faulty(0, LONG), &[1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_replaced_learner_is_forgotten_at_once() {
+    let two_down = || cluster(5, 2).with_life(6, Life::Silent(NOW)).with_life(7, Life::Stopped(NOW));
+    assert_eq!(next_change(&two_down()), None);
+    assert_eq!(next_change(&View { has_replacement: true, ..two_down() }), Some(MembershipChange::Forget(ids(&[7]))));
+}
+
+#[test]
 fn an_unhealthy_learner_votes_only_as_the_third() {
     assert_voters(cluster(4, 1).with(5, |node| node.probation = 2 * LONG), &[1, 2, 3, 4]);
-    assert_voters(cluster(4, 1).with(5, |node| node.is_full = true), &[1, 2, 3, 4]);
+    assert_voters(cluster(4, 1).with(5, |node| node.faulty_for = Some(NOW)), &[1, 2, 3, 4]);
     assert_voters(cluster(3, 1).with_life(3, Life::Silent(LONG)).with(4, |node| node.probation = 2 * LONG), &[1, 2, 4]);
 }
 
@@ -182,11 +209,11 @@ prop_compose! {
         life in prop_oneof![6 => Just(Life::Alive), 1 => Just(Life::Silent(LONG)), 1 => Just(Life::Stopped(LONG))],
         eligible in prop::bool::weighted(0.95),
         caught_up_for in prop::option::weighted(0.9, Just(LONG)),
-        is_full in prop::bool::weighted(0.1),
+        faulty_for in prop::option::weighted(0.1, Just(LONG)),
         zone in prop::sample::select(zones),
         priority in 0..3,
     ) -> Node {
-        Node { life, eligible, caught_up_for, is_full, zone: zone.to_owned(), priority, ..healthy() }
+        Node { life, eligible, caught_up_for, faulty_for, zone: zone.to_owned(), priority, ..healthy() }
     }
 }
 
@@ -215,7 +242,7 @@ proptest! {
         let staying = before.voters.iter().filter(|id| before.nodes[id].eligible).count();
         let wanted = after.wanted_voters;
         prop_assert!((staying.min(MIN_VOTERS).min(wanted)..=wanted).contains(&after.voters.len()));
-        prop_assert!(live_voters >= available().filter(|(_, node)| !node.is_full).count().min(wanted));
+        prop_assert!(live_voters >= available().filter(|(_, node)| node.faulty_for.is_none()).count().min(wanted));
         prop_assert!(live_voters == after.voters.len() || available().count() < MIN_VOTERS);
         prop_assert!(after.voters.iter().all(|id| after.nodes[id].eligible));
     }

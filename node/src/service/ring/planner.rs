@@ -22,7 +22,7 @@ use super::wire::{RingAnswer, RingCall, RingError};
 use super::{CALL_TIMEOUT, COPIES, clock};
 use crate::members::roster::Phase;
 use crate::model::{Author, settings};
-use crate::raft::RollCall;
+use crate::raft::HealthMonitor;
 use crate::service::kv::Keyspace;
 use crate::storage::state::StateError;
 use crate::storage::{Storage, in_place};
@@ -50,7 +50,7 @@ pub(super) struct Planner {
     storage: Arc<Storage>,
     mover: Arc<Mover>,
     repairer: Arc<Repairer>,
-    roll_call: RollCall,
+    health: Arc<HealthMonitor>,
 }
 
 impl Planner {
@@ -60,9 +60,9 @@ impl Planner {
         storage: Arc<Storage>,
         mover: Arc<Mover>,
         repairer: Arc<Repairer>,
-        roll_call: RollCall,
+        health: Arc<HealthMonitor>,
     ) -> Self {
-        Self { shared, keyspace, storage, mover, repairer, roll_call }
+        Self { shared, keyspace, storage, mover, repairer, health }
     }
 
     /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
@@ -98,8 +98,8 @@ impl Planner {
         let mut alive = &view.voters() | &view.learners();
         alive.retain(|id| self.shared.is_alive(*id));
         let left = || deadline.saturating_duration_since(Instant::now());
-        let present = self.roll_call.ask_within(&alive, left() / 2).await;
-        let wanted = self.wanted(|id| present.contains_key(&id), view.voters());
+        let up = self.health.find_up(&alive, left() / 2).await;
+        let wanted = self.wanted(|id| up.contains(&id), view.voters());
         let first = Layout { ring: world::uuid(), ..Layout::default() };
         let Some(change) = plan::next_change(&first, &self.outlook(wanted)) else {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
@@ -186,16 +186,21 @@ impl Planner {
     }
 
     /// The silent nodes that should own no slots. An absent node keeps its slots for `replace-after`, unless a new node
-    /// waits to take its place. A node without slots gets no such time, because the moves to it would wait as long.
+    /// takes its place: one that is joining, or that joined shortly before. A node without slots gets no such time,
+    /// because the moves to it would wait as long.
     fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
         let roster = self.shared.members.borrow().clone();
         let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
-        let has_successor = joining.any(|(id, _)| *id == self.shared.me || self.shared.view.reached(*id));
+        let view = &self.shared.view;
+        let has_successor = joining.any(|(id, _)| *id == self.shared.me || view.reached(*id))
+            || !absent.is_empty() && self.health.current().has_replacement();
+        // The controller may already have forgotten the node that was replaced.
+        let replicas = &view.voters() | &view.learners();
         let holds_slots = |id| layout.number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));
         let is_dead = |id: Uuid, since: &Instant| match layout.member(id) {
             Some(member) if member.left.is_some() || since.elapsed() >= replace_after => true,
-            _ => absent.contains(&id) && (has_successor || !holds_slots(id)),
+            _ => absent.contains(&id) && (has_successor || !replicas.contains(&id) || !holds_slots(id)),
         };
         silent.iter().filter(|(id, since)| is_dead(**id, since)).map(|(id, _)| *id).collect()
     }

@@ -97,7 +97,7 @@ impl Ring {
             storage.clone(),
             mover.clone(),
             repairer.clone(),
-            replication.roll_call.clone(),
+            replication.health.clone(),
         ));
         let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone());
         let tasks = [

@@ -208,6 +208,18 @@ impl Index {
         extents
     }
 
+    /// Bytes of the records after the entry at `index`, truncated ones included.
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
+        let mut bytes = 0;
+        for segment in &self.segments {
+            let skipped = index.saturating_add(1).saturating_sub(segment.first);
+            if let Some(offset) = segment.offsets.get(skipped as usize) {
+                bytes += segment.end.saturating_sub(u64::from(*offset) * ALIGN as u64);
+            }
+        }
+        bytes
+    }
+
     /// Bytes of records, truncated ones included.
     pub(super) fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end).sum()

@@ -388,6 +388,11 @@ impl Log {
         self.shared.state.lock().index.bytes()
     }
 
+    /// Bytes of the records after the entry at `index`, as far as the log still has them.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.shared.state.lock().index.bytes_after(index)
+    }
+
     /// The highest index that can be purged while at least `keep` bytes stay. Counts whole segments.
     pub fn index_keeping(&self, keep: u64) -> Option<u64> {
         self.shared.state.lock().index.keeping(keep)

@@ -24,6 +24,8 @@ async function followHealth() {
 }
 
 const statusOf = (health, id) => health.statuses.find(status => status.id === id);
+const FAULT_NAMES = { corruption: "corrupt data", lag: "far behind", clock: "wrong clock" };
+const faultsOf = (health, id) => health.statuses.flatMap(status => status.health?.find(member => member.id === id)?.faults ?? []);
 const upCount = health => health.statuses.length + health.unasked.length;
 const nameOf = (health, id) => health.members.find(member => member.id === id)?.name || id.slice(0, 8);
 
@@ -79,7 +81,7 @@ function zones(health) {
 
 function nodeCard(health, member) {
   const status = statusOf(health, member.id);
-  const [tone, state] = health.unasked.includes(member.id) ? ["note", "older release"] : stateOf(member, status);
+  const [tone, state] = health.unasked.includes(member.id) ? ["note", "older release"] : stateOf(member, status, faultsOf(health, member.id));
   const facts = status
     ? `${size(status.disk.free_bytes)} free, sync p99 ${millis(status.disk.sync_ms_p99)}`
     : member.last_seen_ms !== null && `last seen ${duration(member.last_seen_ms)} ago`;
@@ -88,11 +90,12 @@ function nodeCard(health, member) {
 }
 
 // The tone and the text.
-function stateOf(member, status) {
+function stateOf(member, status, faults) {
   if (!status) return ["critical", { failed: "down", left: "down (stopped)" }[member.state] ?? "no answer"];
   if (status.disk.stalled_ms) return ["critical", "disk hangs"];
   if (status.disk.full) return ["critical", "disk full"];
   if (!status.leader) return ["warning", "knows no leader"];
+  if (faults.length) return ["warning", FAULT_NAMES[faults[0].kind] ?? "unhealthy"];
   return ["good", status.role ?? "joining"];
 }
 

@@ -1,0 +1,189 @@
+//! The cluster's wall-clock time: this machine's clock, unless that is far from the majority's.
+//!
+//! ```text
+//! health monitor ── offset from the majority ──┐
+//! wall clock against monotonic clock ── jumps ─┴──> near: the local time
+//!                                                   far:  the local time minus the offset
+//! ```
+//!
+//! - A jump of the local clock counts at once, before any probe has seen it.
+//! - While the monitor reaches no majority, the last offset stays in force.
+//! - A node that has never learned its offset, such as one beside nodes of release 3.8, uses the local time. So this time
+//!   alone never decides that stored data is deleted.
+
+use std::fmt;
+use std::time::Duration;
+
+use muster_api::quantity::Span;
+use muster_cluster::world;
+use parking_lot::RwLock;
+use tokio::time::{Instant, sleep};
+
+/// A clock that differs from the majority's by more than this is not used.
+pub(crate) const FAR: Duration = Duration::from_secs(5);
+/// The wall clock has jumped if it gains or loses this many milliseconds between two measurements.
+const JUMP_MS: u64 = 500;
+/// After a start, the first measurement is expected within this time.
+const FIRST_MEASUREMENT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The clock of one node.
+#[derive(Debug)]
+pub(crate) struct ClusterClock {
+    started: Instant,
+    estimate: RwLock<Estimate>,
+}
+
+/// How many milliseconds this machine's clock is ahead of the majority's. It is negative for a clock that is behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Skew(i64);
+
+/// Both clocks of this machine at one moment.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    wall_ms: i64,
+    monotonic: Instant,
+}
+
+/// The offset as of one reading; `None`: it was never measured.
+#[derive(Debug, Clone, Copy)]
+struct Estimate {
+    at: Reading,
+    offset_ms: Option<i64>,
+}
+
+impl Default for ClusterClock {
+    fn default() -> Self {
+        let at = Reading::now();
+        Self { started: at.monotonic, estimate: RwLock::new(Estimate { at, offset_ms: None }) }
+    }
+}
+
+impl ClusterClock {
+    /// Records how many milliseconds this machine's clock is ahead of the majority's. Call it after every round of
+    /// probes, with `None` if no majority of the clocks is known to agree. Of two clocks that disagree, each node would
+    /// otherwise adopt the other's.
+    pub(crate) fn observe(&self, offset_ms: Option<i64>) {
+        self.estimate.write().update(Reading::now(), offset_ms);
+    }
+
+    /// The time since 1970.
+    pub(crate) fn now(&self) -> Duration {
+        let estimate = *self.estimate.read();
+        Duration::from_millis(estimate.time_ms(Reading::now()))
+    }
+
+    /// The error of this machine's clock, if it is [far](FAR) from the majority's.
+    pub(crate) fn skew(&self) -> Option<Skew> {
+        let estimate = *self.estimate.read();
+        estimate.skew(Reading::now())
+    }
+
+    /// Whether the node has just started, and has not yet compared its clock with the others.
+    pub(crate) fn awaits_first_measurement(&self) -> bool {
+        self.estimate.read().offset_ms.is_none() && self.started.elapsed() < FIRST_MEASUREMENT
+    }
+
+    /// Waits while [`Self::awaits_first_measurement`], but at most for `timeout`.
+    pub(crate) async fn wait_for_first_measurement(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        while self.awaits_first_measurement() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Reading {
+    fn now() -> Self {
+        Self { wall_ms: world::wall_clock().as_millis() as i64, monotonic: Instant::now() }
+    }
+}
+
+impl Estimate {
+    /// The milliseconds that the wall clock has gained on the monotonic clock since this estimate.
+    fn gained_ms(&self, now: Reading) -> i64 {
+        now.wall_ms - self.at.wall_ms - now.monotonic.duration_since(self.at.monotonic).as_millis() as i64
+    }
+
+    fn update(&mut self, now: Reading, measured_ms: Option<i64>) {
+        let gained_ms = self.gained_ms(now);
+        self.at = now;
+        if gained_ms.unsigned_abs() >= JUMP_MS {
+            // The probes may have been answered before the jump, so only the next measurement counts.
+            self.offset_ms = self.offset_ms.map(|offset| offset.saturating_add(gained_ms));
+        } else if measured_ms.is_some() {
+            self.offset_ms = measured_ms;
+        }
+    }
+
+    fn skew(&self, now: Reading) -> Option<Skew> {
+        let offset_ms = self.offset_ms.unwrap_or(0).saturating_add(self.gained_ms(now));
+        (Duration::from_millis(offset_ms.unsigned_abs()) > FAR).then_some(Skew(offset_ms))
+    }
+
+    fn time_ms(&self, now: Reading) -> u64 {
+        let Skew(offset_ms) = self.skew(now).unwrap_or(Skew(0));
+        now.wall_ms.saturating_sub(offset_ms).max(0).unsigned_abs()
+    }
+}
+
+impl fmt::Display for Skew {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let size = Span(Duration::from_secs((self.0.unsigned_abs() + 500) / 1_000));
+        write!(f, "{size} {}", if self.0 > 0 { "ahead of" } else { "behind" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: i64 = 3_600_000;
+    const START: i64 = 1_800_000_000_000;
+
+    /// The readings of a machine some seconds after the start, when its wall clock has this error.
+    fn machine() -> impl Fn(u64, i64) -> Reading {
+        let origin = Instant::now();
+        move |seconds, error_ms| Reading {
+            wall_ms: true_time(seconds) as i64 + error_ms,
+            monotonic: origin + Duration::from_secs(seconds),
+        }
+    }
+
+    fn true_time(seconds: u64) -> u64 {
+        START as u64 + seconds * 1_000
+    }
+
+    #[test]
+    fn only_a_far_clock_is_corrected() {
+        let at = machine();
+        for (error, used_error) in [(0, 0), (900, 900), (HOUR, 0), (-HOUR, 0)] {
+            let mut estimate = Estimate { at: at(0, error), offset_ms: None };
+            estimate.update(at(1, error), Some(error));
+            assert_eq!(estimate.time_ms(at(2, error)), true_time(2) + used_error, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_jump_counts_before_a_probe_has_seen_it() {
+        let at = machine();
+        let mut estimate = Estimate { at: at(0, 0), offset_ms: Some(0) };
+        assert_eq!((estimate.skew(at(1, HOUR)), estimate.time_ms(at(1, HOUR))), (Some(Skew(HOUR)), true_time(1)));
+        // This measurement predates the jump, and the next round reaches no majority.
+        estimate.update(at(1, HOUR), Some(0));
+        estimate.update(at(2, HOUR), None);
+        assert_eq!(estimate.time_ms(at(3, HOUR)), true_time(3));
+        assert_eq!(estimate.skew(at(4, 0)), None, "the clock was corrected");
+    }
+
+    #[test]
+    fn a_jump_is_accepted_if_the_majority_agrees_or_was_never_known() {
+        let at = machine();
+        for measured in [Some(0), None] {
+            let mut estimate = Estimate { at: at(0, -HOUR), offset_ms: measured };
+            estimate.update(at(1, 0), measured);
+            estimate.update(at(2, 0), measured);
+            assert_eq!((estimate.skew(at(3, 0)), estimate.time_ms(at(3, 0))), (None, true_time(3)));
+        }
+    }
+}

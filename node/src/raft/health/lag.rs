@@ -1,0 +1,111 @@
+//! Replication lag, in time and bytes. A number of entries says little, because an entry may hold a byte or a megabyte.
+//!
+//! ```text
+//! timeline   10:00:00 commit 40    10:00:03 commit 52    10:00:07 commit 90
+//! a replica at index 60 has every write up to 10:00:03, so at 10:00:09 it lags by at most 6 s
+//! ```
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// A replica within this lag may vote or lead. It allows for two slow fsyncs, and for all writes in flight.
+const CAUGHT_UP: Lag = Lag { time: Duration::from_secs(2), bytes: 64 << 20 };
+/// A replica beyond this lag is unhealthy. If a quorum depended on it, writes would run into their default timeout.
+const FAR_BEHIND: Lag = Lag { time: Duration::from_secs(5), bytes: 256 << 20 };
+
+/// The shortest time between two samples of a timeline.
+const RESOLUTION: Duration = Duration::from_millis(100);
+/// A full timeline drops every second sample, so older samples are further apart.
+const MAX_SAMPLES: usize = 256;
+
+/// How far a replica is behind the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lag {
+    /// The time since the replica last had all committed writes.
+    pub(crate) time: Duration,
+    /// The size of the log entries that it lacks.
+    pub(crate) bytes: u64,
+}
+
+impl Lag {
+    /// Whether the replica is close enough to the leader to vote or to lead.
+    pub(crate) fn is_caught_up(self) -> bool {
+        self.is_within(CAUGHT_UP)
+    }
+
+    /// Whether the replica is too far behind to count toward a quorum.
+    pub(crate) fn is_far(self) -> bool {
+        !self.is_within(FAR_BEHIND)
+    }
+
+    /// Combines two measurements of the same replica, trusting the worse.
+    pub(super) fn max(self, other: Self) -> Self {
+        Self { time: self.time.max(other.time), bytes: self.bytes.max(other.bytes) }
+    }
+
+    fn is_within(self, limit: Self) -> bool {
+        self.time <= limit.time && self.bytes <= limit.bytes
+    }
+}
+
+/// The leader's commit index over time, as this node has seen it.
+#[derive(Debug, Default)]
+pub(in crate::raft) struct CommitTimeline {
+    /// The last time at which each commit index was seen, oldest first.
+    samples: Vec<(Instant, u64)>,
+}
+
+impl CommitTimeline {
+    /// Records the leader's commit index.
+    pub(in crate::raft) fn record(&mut self, now: Instant, commit: u64) {
+        match self.samples.last_mut() {
+            Some((seen, last)) if commit <= *last => *seen = now,
+            Some((seen, _)) if now - *seen < RESOLUTION => {}
+            Some(_) | None => self.samples.push((now, commit)),
+        }
+        if self.samples.len() > MAX_SAMPLES {
+            self.samples = self.samples.iter().copied().step_by(2).collect();
+        }
+    }
+
+    /// Returns the time since a replica at `index` last had all committed writes. If that was before the timeline
+    /// began, returns the age of the timeline.
+    pub(in crate::raft) fn staleness(&self, now: Instant, index: u64) -> Duration {
+        let covered = self.samples.partition_point(|(_, commit)| *commit <= index);
+        self.samples.get(covered.saturating_sub(1)).map_or(Duration::ZERO, |(seen, _)| now - *seen)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn the_first_write_after_an_idle_hour_is_not_an_hour_of_lag() {
+        let start = Instant::now();
+        let mut timeline = CommitTimeline::default();
+        for (second, commit) in [(0, 9), (1, 10), (3_600, 10), (3_601, 11)] {
+            timeline.record(start + SECOND * second, commit);
+        }
+        let staleness = |index| timeline.staleness(start + SECOND * 3_601, index).as_secs();
+        assert_eq!([11, 10, 9, 0].map(staleness), [0, 1, 3_601, 3_601]);
+    }
+
+    #[test]
+    fn a_long_timeline_stays_small_and_never_understates_the_lag() {
+        let start = Instant::now();
+        let mut timeline = CommitTimeline::default();
+        for second in 0..=10_000 {
+            timeline.record(start + SECOND * second, second.into());
+        }
+        assert!(timeline.samples.len() <= MAX_SAMPLES);
+        for behind in [0, 3, 100, 5_000] {
+            let staleness = timeline.staleness(start + SECOND * 10_000, 10_000 - behind).as_secs();
+            assert!(staleness >= behind && (behind > 3 || staleness <= behind + 2), "{behind}: {staleness}");
+        }
+    }
+}

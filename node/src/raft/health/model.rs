@@ -1,0 +1,353 @@
+//! The health model: a pure function from the roles and the reports of the nodes to every health signal.
+//!
+//! ```text
+//! a b c are healthy             any node may stop
+//! c lags or is corrupt          only c may stop                        c is not ready, because a and b are
+//! c is deleted                  no node may stop: only two are up
+//! d starts                      c still has a vote, and then slots     d is not ready
+//! d has the vote and the slots  any node may stop                      d is ready
+//! ```
+//!
+//! - "May stop" means that both keyspaces keep a healthy quorum even if the node never returns.
+//! - A node without a report is down.
+//! - Of the nodes that can serve, those with the least severe faults are always ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use muster_ring_core::{Layout, NodeNumber, Slot};
+use uuid::Uuid;
+
+use super::blocker::Blocker;
+use super::report::{NodeReport, Severity};
+use crate::raft::membership::rules::MIN_VOTERS;
+
+/// The roles of the nodes, and their state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClusterHealth {
+    /// The sets of voters that each need a quorum: one, or several while the voters change.
+    pub(super) electorates: Vec<BTreeSet<Uuid>>,
+    pub(super) learners: BTreeSet<Uuid>,
+    /// Whether a change of the membership is under way.
+    pub(super) is_changing: bool,
+    pub(super) wanted_voters: usize,
+    pub(super) min_voters: usize,
+    pub(super) layout: Arc<Layout>,
+    /// The members that gossip considers alive.
+    pub(super) alive: BTreeSet<Uuid>,
+    /// The nodes that were removed, or are about to leave.
+    pub(super) departing: BTreeSet<Uuid>,
+    /// The nodes that are up.
+    pub(super) reports: BTreeMap<Uuid, NodeReport>,
+}
+
+impl ClusterHealth {
+    /// The report of a node, or `None` if it is down.
+    pub(crate) fn report(&self, id: Uuid) -> Option<&NodeReport> {
+        self.reports.get(&id)
+    }
+
+    /// Whether a node has answered its probe.
+    pub(crate) fn is_up(&self, id: Uuid) -> bool {
+        self.reports.contains_key(&id)
+    }
+
+    /// The replicas, and the holders of slots.
+    pub(crate) fn members(&self) -> BTreeSet<Uuid> {
+        let holders: BTreeSet<NodeNumber> = self.layout.slots.iter().flat_map(Slot::holders).collect();
+        &(&self.voters() | &self.learners) | &self.ids(holders.into_iter())
+    }
+
+    /// Whether clients are better off at another node, so that the faults of node `id` make it unready.
+    pub(crate) fn has_healthier_node_than(&self, id: Uuid) -> bool {
+        let own = self.report(id).map(NodeReport::severity).unwrap_or_default();
+        // A live member that has not answered may be ready, so it is no excuse for this node's faults.
+        let has_silent_member = self.alive.iter().any(|other| !self.is_up(*other));
+        own > Severity::default()
+            && (has_silent_member || self.reports.values().any(|other| other.can_serve && other.severity() < own))
+    }
+
+    /// Whether a node has joined recently, and no other node has left the cluster since. It replaces the next node
+    /// that goes down.
+    pub(crate) fn has_replacement(&self) -> bool {
+        let replicas = self.voters().len() + self.learners.len();
+        self.reports.values().any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
+    }
+
+    /// How many more voters may fail before `/kv` has no healthy quorum.
+    pub(crate) fn kv_failures_tolerated(&self) -> usize {
+        self.electorates.iter().map(|voters| self.spare_voters(voters, None).unwrap_or(0)).min().unwrap_or(0)
+    }
+
+    /// How many more nodes may fail before a slot has no healthy quorum; `None` if there is no ring.
+    pub(crate) fn ring_failures_tolerated(&self) -> Option<usize> {
+        self.layout.slots.iter().map(|slot| self.spare_owners(slot, None).unwrap_or(0)).min()
+    }
+
+    /// How many more nodes may fail before either keyspace has no healthy quorum.
+    pub(crate) fn failures_tolerated(&self) -> usize {
+        self.kv_failures_tolerated().min(self.ring_failures_tolerated().unwrap_or(usize::MAX))
+    }
+
+    /// Whether `/kv` has a healthy quorum without this node.
+    pub(crate) fn has_kv_quorum_without(&self, id: Uuid) -> bool {
+        !self.electorates.is_empty()
+            && self.electorates.iter().all(|voters| self.spare_voters(voters, Some(id)).is_some())
+    }
+
+    /// Lists the reasons why not every node may stop. Empty: the cluster survives the loss of any node with its disk.
+    pub(crate) fn blockers(&self) -> Vec<Blocker> {
+        let mut blockers = Vec::new();
+        let nodes = self.staying_nodes();
+        if nodes < MIN_VOTERS {
+            blockers.push(Blocker::FewNodes(nodes));
+        } else {
+            blockers.extend(self.vote_blocker());
+            blockers.extend(self.slot_blocker());
+        }
+        blockers.extend(self.lost_slots(|slot| self.is_lost(slot)));
+
+        // The nodes that are down have been named above. Add the unhealthy ones that leave a quorum without a spare.
+        let mut unhealthy = BTreeSet::new();
+        if self.kv_failures_tolerated() == 0 {
+            unhealthy.extend(self.voters().into_iter().filter(|id| !self.counts_for_kv(*id)));
+        }
+        for slot in &self.layout.slots {
+            if self.spare_owners(slot, None).unwrap_or(0) == 0 {
+                unhealthy.extend(self.unfit_holders(slot));
+            }
+        }
+        if self.exposed_slots().next().is_some() && self.are_moves_stuck() {
+            unhealthy.extend(self.members().into_iter().filter(|id| self.cannot_receive(*id)));
+        }
+        unhealthy.retain(|id| self.is_up(*id));
+        blockers.extend(self.unhealthy(unhealthy));
+        blockers
+    }
+
+    /// Returns the reason why this node must not stop. An unhealthy node may stop if the others are healthy.
+    pub(crate) fn why_must_not_stop(&self, id: Uuid) -> Option<Blocker> {
+        if self.is_changing {
+            return Some(Blocker::VotersChange);
+        }
+        let breaks_kv = self.voters().contains(&id) && !self.has_kv_quorum_without(id);
+        let mut unfit = BTreeSet::new();
+        if breaks_kv {
+            unfit.extend(self.voters().into_iter().filter(|voter| !self.counts_for_kv(*voter)));
+        }
+        let mut broken_slots = 0;
+        if let Some(number) = self.layout.number(id) {
+            for slot in &self.layout.slots {
+                if slot.is_held_by(number) && self.spare_owners(slot, Some(id)).is_none() {
+                    broken_slots += 1;
+                    unfit.extend(self.unfit_holders(slot));
+                }
+            }
+        }
+        unfit.remove(&id);
+        if !unfit.is_empty() {
+            self.unhealthy(unfit)
+        } else if !breaks_kv && broken_slots == 0 {
+            None
+        } else if self.staying_nodes() < MIN_VOTERS {
+            Some(Blocker::FewNodes(self.staying_nodes()))
+        } else if !breaks_kv {
+            Some(Blocker::Copies(broken_slots))
+        } else if self.wanted_voters < MIN_VOTERS {
+            Some(Blocker::FewVoters(self.wanted_voters))
+        } else {
+            Some(Blocker::VotersChange)
+        }
+    }
+
+    /// Returns the reason why a member cannot be removed. A live member hands its data over first, and a dead one cannot.
+    pub(crate) fn why_must_not_leave(&self, id: Uuid) -> Option<Blocker> {
+        let voters = self.voters();
+        if voters.contains(&id) {
+            let mut remaining = &voters - &self.departing;
+            remaining.remove(&id);
+            for voters in [&voters, &remaining] {
+                let down = self.down_among(voters);
+                if down.len() * 2 >= voters.len() {
+                    return Some(Blocker::NoMajority(down));
+                }
+            }
+            if self.counts_for_kv(id) && self.spare_voters(&remaining, None).is_none() {
+                remaining.retain(|voter| !self.counts_for_kv(*voter));
+                return self.unhealthy(remaining);
+            }
+        }
+        let number = self.layout.number(id)?;
+        if !self.layout.may_have_data(id) {
+            return None;
+        }
+        let lost = self.lost_slots(|slot| slot.is_held_by(number) && self.is_lost(slot));
+        if lost.is_some() || !self.is_up(id) {
+            return lost;
+        }
+        // The member gives its records to all their next owners.
+        let mut receivers = &self.ids(self.layout.candidates().iter().map(|member| member.node)) - &self.departing;
+        receivers.remove(&id);
+        let down = self.down_among(&receivers);
+        if !down.is_empty() {
+            return Some(Blocker::DownReceivers(down));
+        }
+        receivers.retain(|receiver| self.cannot_receive(*receiver));
+        self.unhealthy(receivers)
+    }
+
+    /// Lists the reasons why the new node `id` is not ready yet. An orchestrator stops the next node as soon as it is.
+    ///
+    /// The faults of other nodes that are up are no reason: those nodes are unready themselves, and the new node may be
+    /// their replacement. Nor is a cluster that is too small to tolerate a failure.
+    pub(crate) fn why_new_node_waits(&self, id: Uuid) -> Vec<Blocker> {
+        let mut blockers = Vec::new();
+        for blocker in self.blockers() {
+            match blocker {
+                Blocker::Votes(_) | Blocker::VotersChange | Blocker::Slots(..) | Blocker::Copies(_) => {
+                    blockers.push(blocker);
+                }
+                // The cluster only looks small if a node has missed its probe.
+                Blocker::FewNodes(_) => {
+                    blockers.extend(self.unhealthy(self.down_among(&(&self.voters() | &self.alive))))
+                }
+                Blocker::LostSlots(..)
+                | Blocker::Departures(_)
+                | Blocker::FewVoters(_)
+                | Blocker::Unhealthy(_)
+                | Blocker::DownReceivers(_)
+                | Blocker::NoMajority(_) => {}
+            }
+        }
+        blockers.extend(self.lost_slots(|slot| slot.spare(|node| self.is_owner_up(node)).is_none()));
+        if !self.report(id).is_some_and(NodeReport::is_healthy) {
+            blockers.extend(self.unhealthy([id].into()));
+        }
+        blockers
+    }
+
+    fn vote_blocker(&self) -> Option<Blocker> {
+        let voters = self.voters();
+        let down = self.down_among(&voters);
+        let leaving = &voters & &self.departing;
+        let are_few = voters.len() < MIN_VOTERS;
+        // With `min_voters`, a voter that is down may keep its vote for good. It then only uses up a spare.
+        let votes_will_move = self.staying_nodes() >= self.min_voters;
+        if !down.is_empty() && (votes_will_move || self.kv_failures_tolerated() == 0) {
+            Some(Blocker::Votes(down))
+        } else if are_few && self.wanted_voters < MIN_VOTERS {
+            Some(Blocker::FewVoters(self.wanted_voters))
+        } else if are_few || self.is_changing {
+            Some(Blocker::VotersChange)
+        } else if !leaving.is_empty() {
+            Some(Blocker::Departures(leaving))
+        } else {
+            None
+        }
+    }
+
+    /// Reports the slots that tolerate no failure now, but will after their moves.
+    fn slot_blocker(&self) -> Option<Blocker> {
+        let exposed: Vec<&Slot> = self.exposed_slots().collect();
+        if exposed.is_empty() || self.are_moves_stuck() {
+            return None;
+        }
+        let mut gone = self.ids(exposed.iter().flat_map(|slot| slot.holders()));
+        gone.retain(|id| !self.stays(*id));
+        Some(if gone.is_empty() { Blocker::Copies(exposed.len()) } else { Blocker::Slots(gone, exposed.len()) })
+    }
+
+    /// The slots that can move, and that have no spare among the nodes that stay.
+    fn exposed_slots(&self) -> impl Iterator<Item = &Slot> {
+        let stays = |node| self.layout.id(node).is_some_and(|id| self.stays(id));
+        self.layout.slots.iter().filter(move |slot| !self.is_lost(slot) && slot.spare(stays).unwrap_or(0) == 0)
+    }
+
+    /// Whether every move waits for a node that cannot take its slot. The planner begins only a few moves for each
+    /// node, so the slots that have not begun to move are then stuck too.
+    fn are_moves_stuck(&self) -> bool {
+        let mut moving = self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_lost(slot)).peekable();
+        moving.peek().is_some()
+            && moving.all(|slot| self.ids(slot.newcomers()).into_iter().any(|id| self.cannot_receive(id)))
+    }
+
+    fn lost_slots(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
+        let lost: Vec<&Slot> = self.layout.slots.iter().filter(|slot| is_lost(slot)).collect();
+        if lost.is_empty() {
+            return None;
+        }
+        let holders = self.ids(lost.iter().flat_map(|slot| slot.holders()));
+        Some(Blocker::LostSlots(self.down_among(&holders), lost.len()))
+    }
+
+    /// Names the first fault of each of these nodes.
+    fn unhealthy(&self, ids: BTreeSet<Uuid>) -> Option<Blocker> {
+        let mut nodes = BTreeMap::new();
+        for id in ids {
+            let fault = match self.report(id).map(|report| report.faults().into_iter().next()) {
+                Some(Some(fault)) => fault.message,
+                Some(None) => "has not caught up with the leader".to_owned(),
+                None => "does not answer".to_owned(),
+            };
+            nodes.insert(id, fault);
+        }
+        if nodes.is_empty() { None } else { Some(Blocker::Unhealthy(nodes)) }
+    }
+
+    /// The number of healthy voters beyond a quorum, not counting the `lost` one. `None`: they are no quorum.
+    fn spare_voters(&self, voters: &BTreeSet<Uuid>, lost: Option<Uuid>) -> Option<usize> {
+        let healthy = voters.iter().filter(|id| Some(**id) != lost && self.counts_for_kv(**id)).count();
+        healthy.checked_sub(voters.len() / 2 + 1)
+    }
+
+    /// Like [`Self::spare_voters`], for the owners of a slot.
+    fn spare_owners(&self, slot: &Slot, lost: Option<Uuid>) -> Option<usize> {
+        slot.spare(|node| self.layout.id(node).is_some_and(|id| Some(id) != lost && self.counts_for_ring(id)))
+    }
+
+    fn unfit_holders(&self, slot: &Slot) -> impl Iterator<Item = Uuid> {
+        self.ids(slot.holders().into_iter()).into_iter().filter(|id| !self.counts_for_ring(*id))
+    }
+
+    fn counts_for_kv(&self, id: Uuid) -> bool {
+        self.report(id).is_some_and(NodeReport::counts_for_kv)
+    }
+
+    fn counts_for_ring(&self, id: Uuid) -> bool {
+        self.report(id).is_some_and(NodeReport::counts_for_ring)
+    }
+
+    /// Whether a node cannot take slots: it has no room for them, or does not get the layouts.
+    fn cannot_receive(&self, id: Uuid) -> bool {
+        self.report(id).is_some_and(|report| report.is_full || report.lag.is_far())
+    }
+
+    /// Whether too few of a slot's owners are up to move it.
+    fn is_lost(&self, slot: &Slot) -> bool {
+        !slot.can_move(|node| self.is_owner_up(node))
+    }
+
+    fn is_owner_up(&self, node: NodeNumber) -> bool {
+        self.layout.id(node).is_some_and(|id| self.is_up(id))
+    }
+
+    fn stays(&self, id: Uuid) -> bool {
+        self.is_up(id) && !self.departing.contains(&id)
+    }
+
+    fn staying_nodes(&self) -> usize {
+        self.reports.keys().filter(|id| self.stays(**id)).count()
+    }
+
+    fn voters(&self) -> BTreeSet<Uuid> {
+        self.electorates.iter().flatten().copied().collect()
+    }
+
+    fn down_among(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
+        ids.iter().copied().filter(|id| !self.is_up(*id)).collect()
+    }
+
+    fn ids(&self, nodes: impl Iterator<Item = NodeNumber>) -> BTreeSet<Uuid> {
+        nodes.filter_map(|node| self.layout.id(node)).collect()
+    }
+}

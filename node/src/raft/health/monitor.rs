@@ -1,0 +1,364 @@
+//! Probes the other nodes, answers their probes, and feeds the results into the [health model](super::model).
+//!
+//! The leader probes all members. The other nodes probe the voters, and the members that the leader suspects, so the
+//! traffic grows only linearly with the size of the cluster. They assume that the remaining live members are healthy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use muster_cluster::swim::MemberState;
+use muster_cluster::world;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+use uuid::Uuid;
+
+use super::clocks::VoterClocks;
+use super::lag::Lag;
+use super::model::ClusterHealth;
+use super::report::{NodeReport, Presence, ProbeResponse};
+use crate::members::roster::Phase;
+use crate::model::{ClusterVersion, settings};
+use crate::raft::membership::rules::MIN_VOTERS;
+use crate::raft::read_index::ReadIndex;
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{Answer, Call, Calls};
+use crate::storage::Storage;
+use crate::uptime::Uptime;
+
+/// The time between two rounds of probes. It starts at the minimum after each change of the cluster, and doubles.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that does not answer within this time is down. It allows for a new connection to a distant node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a probed node may take to apply the entry that the probe asks for.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A disk with slower fsyncs is the likely cause of a lag.
+const SLOW_SYNC: Duration = Duration::from_millis(100);
+
+type Responses = BTreeMap<Uuid, ProbeResponse>;
+
+/// Keeps track of the cluster's health.
+#[derive(Debug)]
+pub struct HealthMonitor {
+    view: Arc<ClusterView>,
+    calls: Calls,
+    storage: Arc<Storage>,
+    reads: ReadIndex,
+    stopping: Arc<AtomicBool>,
+    /// The latest response of each node that is probed regularly. A node that did not answer has an empty one.
+    responses: Mutex<Responses>,
+    clocks: Mutex<VoterClocks>,
+    /// See [`NodeReport::joined_cluster_of`]. The time is when this node was last seen joining.
+    joined: Mutex<Option<(usize, Instant)>>,
+}
+
+impl HealthMonitor {
+    pub(in crate::raft) fn new(
+        view: Arc<ClusterView>,
+        calls: Calls,
+        storage: Arc<Storage>,
+        reads: ReadIndex,
+        stopping: Arc<AtomicBool>,
+    ) -> Self {
+        let (responses, clocks, joined) = Default::default();
+        Self { view, calls, storage, reads, stopping, responses, clocks, joined }
+    }
+
+    /// Returns the health according to the latest probes. Does not wait for any other node.
+    pub(crate) fn current(&self) -> ClusterHealth {
+        let mut responses = self.responses.lock().clone();
+        responses.insert(self.view.me(), self.own_response(None));
+        let voters = self.view.voters();
+        if !self.view.leads() {
+            for id in self.live_members().difference(&voters) {
+                let report = Some(NodeReport { can_serve: true, ..NodeReport::default() });
+                responses.entry(*id).or_insert(ProbeResponse { report, ..ProbeResponse::default() });
+            }
+        }
+        // Heartbeats and gossip may know of a death before the next probe does.
+        responses.retain(|id, _| if voters.contains(id) { self.view.seen_alive(*id) } else { self.is_alive(*id) });
+        self.assess(responses)
+    }
+
+    /// Probes all members now, and returns the health. A node counts toward the quorum of `/kv` only if it has every
+    /// write that this node has applied. A silent node delays the result by about two seconds.
+    pub(crate) async fn probe_all(&self) -> ClusterHealth {
+        let applied = self.applied_index();
+        let responses = self.probe_each(&self.members(), applied, self.view.lately + APPLY_TIMEOUT).await;
+        self.assess(responses)
+    }
+
+    /// Probes these nodes now, and returns those that are up. Waits for about a second, and no longer than `limit`.
+    pub(crate) async fn find_up(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
+        let responses = self.probe_each(ids, None, limit.min(self.view.lately)).await;
+        responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
+    }
+
+    /// How many more voters may fail before `/kv` has no healthy quorum.
+    pub fn kv_failures_tolerated(&self) -> usize {
+        self.current().kv_failures_tolerated()
+    }
+
+    /// How far a replica is behind; `None` unless this node leads and has heard from that replica.
+    pub(crate) fn lag_of(&self, id: Uuid) -> Option<Lag> {
+        self.view.matched().get(&id).copied().flatten().map(|index| self.lag_at(index))
+    }
+
+    /// Answers a probe, after waiting a moment for the entry at index `wanted` to be applied.
+    pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>) -> ProbeResponse {
+        let mut progress = self.storage.state().progress();
+        let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
+        let _: Result<_, _> = timeout(APPLY_TIMEOUT, reached).await.map(drop);
+        let mut response = self.own_response(wanted);
+        if self.view.leads() {
+            let is_fine =
+                |report: &NodeReport| report.can_serve && report.is_healthy() && report.joined_cluster_of.is_none();
+            let responses = self.responses.lock();
+            let suspects = responses.iter().filter(|(_, response)| !response.report.as_ref().is_some_and(is_fine));
+            response.suspects = suspects.map(|(id, _)| *id).collect();
+        }
+        response
+    }
+
+    /// Answers a probe of release 3.8.
+    pub(in crate::raft) fn handle_presence(&self) -> Option<Presence> {
+        let NodeReport { is_full, is_departing, .. } = self.own_response(None).report?;
+        Some(Presence { is_full, is_departing })
+    }
+
+    /// Probes the other nodes regularly. Runs until it is dropped.
+    pub(in crate::raft) async fn run(self: Arc<Self>) {
+        let mut leadership = self.view.leadership();
+        let mut roster = self.view.roster.clone();
+        // Each node has at most one probe in flight, so a silent node delays no other.
+        let mut probes = FuturesUnordered::new();
+        let mut in_flight = BTreeSet::new();
+        let mut interval = MIN_INTERVAL;
+        let mut last_round = Instant::now();
+        loop {
+            tokio::select! {
+                Some(id) = probes.next() => {
+                    in_flight.remove(&id);
+                }
+                Ok(()) = leadership.changed() => interval = MIN_INTERVAL,
+                Ok(()) = roster.changed() => interval = MIN_INTERVAL,
+                () = self.view.replicas_changed() => interval = MIN_INTERVAL,
+                () = sleep_until(last_round + interval) => {
+                    last_round = Instant::now();
+                    interval = MAX_INTERVAL.min(interval * 2);
+                    for id in self.begin_round() {
+                        if in_flight.insert(id) {
+                            probes.push(self.refresh(id));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Records that this new node is still joining, and the size of the cluster that it has found.
+    pub(crate) fn note_joining(&self) {
+        let state = self.storage.state();
+        // The nodes of a cluster that is just being assembled replace nobody.
+        if state.progress().borrow().revision <= 1 && state.layout().borrow().version == 0 {
+            return;
+        }
+        let mut others = &self.view.voters() | &self.view.learners();
+        others.retain(|id| *id != self.view.me() && (self.phase(*id) != Phase::Joining || !self.is_alive(*id)));
+        let mut joined = self.joined.lock();
+        let size = joined.map_or(others.len(), |(size, _)| size);
+        if size >= MIN_VOTERS {
+            *joined = Some((size, Instant::now()));
+        }
+    }
+
+    /// Returns the nodes to probe in this round, and forgets the responses of all others.
+    fn begin_round(&self) -> BTreeSet<Uuid> {
+        let voters = self.view.voters();
+        self.clocks.lock().retain(&voters);
+        self.view.clock.observe(self.clock_offset_ms());
+        let mut targets = if self.view.leads() { self.members() } else { voters };
+        let mut responses = self.responses.lock();
+        targets.extend(responses.values().flat_map(|response| &response.suspects));
+        targets.remove(&self.view.me());
+        responses.retain(|id, _| targets.contains(id));
+        targets
+    }
+
+    /// Probes a node, stores the result, and returns the node's id.
+    async fn refresh(&self, id: Uuid) -> Uuid {
+        let sent = Uptime::now();
+        let response = self.probe(id, None, PROBE_TIMEOUT.max(self.view.lately)).await;
+        if let Some(wall_clock) = response.wall_clock {
+            let halfway = Uptime::new(sent.since_start() + sent.elapsed() / 2);
+            self.clocks.lock().record(id, wall_clock, halfway);
+        }
+        self.responses.lock().insert(id, response);
+        id
+    }
+
+    async fn probe_each(&self, ids: &BTreeSet<Uuid>, wanted: Option<u64>, limit: Duration) -> Responses {
+        join_all(ids.iter().map(async |id| (*id, self.probe(*id, wanted, limit).await))).await.into_iter().collect()
+    }
+
+    /// Probes any node, including this one. Returns an empty response if the node does not answer in time.
+    async fn probe(&self, id: Uuid, wanted: Option<u64>, limit: Duration) -> ProbeResponse {
+        if id == self.view.me() {
+            return self.own_response(wanted);
+        }
+        let Some(version) = self.view.roster().members.get(&id).map(|entry| entry.card.version) else {
+            return ProbeResponse::default();
+        };
+        let call = if version >= ClusterVersion::V4_0 {
+            Call::Probe(wanted)
+        } else if version >= ClusterVersion::V3_6 {
+            Call::Presence
+        } else {
+            Call::Ping
+        };
+        let Presence { is_full, is_departing } = match self.calls.call(id, call, limit).await {
+            Ok(Answer::Probe(response)) => return *response,
+            Ok(Answer::Presence(Some(presence))) => presence,
+            Ok(Answer::Pong) => Presence::default(),
+            Ok(_) | Err(_) => return ProbeResponse::default(),
+        };
+        let can_serve = self.phase(id) != Phase::Joining;
+        let report = Some(NodeReport { can_serve, is_full, is_departing, ..NodeReport::default() });
+        ProbeResponse { report, ..ProbeResponse::default() }
+    }
+
+    /// Combines the responses with the roles of the nodes.
+    fn assess(&self, responses: Responses) -> ClusterHealth {
+        let view = &self.view;
+        // The leader knows the bytes that a replica lacks, and sees through a replica that has just woken up.
+        let leader = view.leadership.borrow().leader;
+        let lags = leader.and_then(|leader| responses.get(&leader)).map(|response| response.lags.clone());
+        let lags = lags.unwrap_or_default();
+        let mut departing: BTreeSet<Uuid> = self.members().into_iter().filter(|id| view.is_removed(*id)).collect();
+        let mut reports = BTreeMap::new();
+        for (id, response) in responses {
+            let Some(mut report) = response.report else { continue };
+            if let Some(lag) = lags.get(&id) {
+                report.lag = report.lag.max(*lag);
+            }
+            if report.is_departing {
+                departing.insert(id);
+            }
+            reports.insert(id, report);
+        }
+        let configuration = view.configuration.borrow().clone();
+        let layout = view.ring.borrow().clone();
+        ClusterHealth {
+            electorates: view.all_electorates(),
+            learners: view.learners(),
+            is_changing: view.is_changing(),
+            wanted_voters: settings::voters(&configuration),
+            min_voters: settings::min_voters(&configuration),
+            layout,
+            alive: self.live_members(),
+            departing,
+            reports,
+        }
+    }
+
+    fn own_response(&self, wanted: Option<u64>) -> ProbeResponse {
+        let mut response = ProbeResponse { wall_clock: Some(world::wall_clock()), ..ProbeResponse::default() };
+        let is_stalled = self.view.disk.borrow().stalled().is_some();
+        if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
+            response.report = Some(self.own_report(wanted));
+        }
+        for (id, matched) in self.view.matched() {
+            if let Some(lag) = matched.map(|index| self.lag_at(index))
+                && !lag.is_caught_up()
+            {
+                response.lags.insert(id, lag);
+            }
+        }
+        response
+    }
+
+    /// The state of this node. It is catching up unless it has applied the entry at index `wanted`.
+    pub(crate) fn own_report(&self, wanted: Option<u64>) -> NodeReport {
+        let view = &self.view;
+        let applied = self.applied_index();
+        let has_leader = view.leader().is_some();
+        let is_in_sync = has_leader && self.reads.has_caught_up();
+        // Without a leader, there is nothing to be behind.
+        let lag = if has_leader { self.lag_at(applied.unwrap_or(0)) } else { Lag::default() };
+        let corrupt_files = self.storage.corrupt_files();
+        let corruption = |in_ring: bool| {
+            let file = corrupt_files.iter().find(|file| file.in_ring == in_ring)?;
+            Some(format!("{} ({})", file.path, file.reason))
+        };
+        let replace_after = settings::replace_after(&view.configuration.borrow());
+        let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
+        let is_full = view.disk.borrow().is_full();
+        NodeReport {
+            can_serve: is_in_sync && !view.cannot_apply() && self.phase(view.me()) != Phase::Joining,
+            is_departing: view.is_departing(view.me()),
+            is_full,
+            is_catching_up: !is_in_sync || applied < wanted,
+            lag,
+            lag_cause: if lag.is_caught_up() { String::new() } else { self.lag_cause() },
+            kv_corruption: corruption(false),
+            ring_corruption: corruption(true),
+            clock_offset_ms: self.clock_offset_ms(),
+            joined_cluster_of: joined.map(|(size, _)| size),
+        }
+    }
+
+    /// Names the slowest step on the way from the leader's log to this node's state.
+    fn lag_cause(&self) -> String {
+        let view = &self.view;
+        let has_the_entries = self.lag_at(view.raft_metrics().last_log_index).is_caught_up();
+        if view.disk.borrow().is_full() {
+            "its disk is full".to_owned()
+        } else if view.sync_time() >= SLOW_SYNC {
+            format!("its disk takes {} ms for an fsync", view.sync_time().as_millis())
+        } else if has_the_entries {
+            "it applies writes too slowly (check its CPU and disk)".to_owned()
+        } else {
+            "the leader's data reaches it too slowly (check the network between them)".to_owned()
+        }
+    }
+
+    /// The lag of a replica that has the entries up to `index`.
+    fn lag_at(&self, index: u64) -> Lag {
+        Lag { time: self.view.contact.staleness(index), bytes: self.storage.log().bytes_after(index) }
+    }
+
+    fn applied_index(&self) -> Option<u64> {
+        self.storage.state().progress().borrow().applied.map(|applied| applied.index)
+    }
+
+    fn clock_offset_ms(&self) -> Option<i64> {
+        let voters = self.view.voters();
+        self.clocks.lock().offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now())
+    }
+
+    /// The replicas, and the members of this cluster that may be alive.
+    fn members(&self) -> BTreeSet<Uuid> {
+        &(&self.view.voters() | &self.view.learners()) | &self.live_members()
+    }
+
+    fn live_members(&self) -> BTreeSet<Uuid> {
+        let cluster_id = self.view.cluster_id();
+        let roster = self.view.roster();
+        let live =
+            roster.members.iter().filter(|(_, entry)| entry.state.is_live() && entry.card.cluster_id == cluster_id);
+        live.map(|(id, _)| *id).collect()
+    }
+
+    fn is_alive(&self, id: Uuid) -> bool {
+        let state = self.view.roster.borrow().members.get(&id).map(|entry| entry.state);
+        id == self.view.me() || state == Some(MemberState::Alive)
+    }
+
+    fn phase(&self, id: Uuid) -> Phase {
+        self.view.roster.borrow().members.get(&id).map(|entry| entry.card.phase).unwrap_or_default()
+    }
+}

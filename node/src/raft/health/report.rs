@@ -1,0 +1,135 @@
+//! What a node reports about itself, and the faults that follow from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_api::health::{Fault, FaultKind};
+use muster_api::quantity::Span;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::lag::Lag;
+use crate::clock;
+
+/// The state of one node. The default is a healthy node that does not serve clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    /// The node passes the checks of `/readyz`, apart from those for lag, corruption and its clock.
+    pub(crate) can_serve: bool,
+    /// It was removed, or is about to leave.
+    pub(crate) is_departing: bool,
+    /// Its disk takes no new values.
+    pub(crate) is_full: bool,
+    /// It knows no leader, has not caught up since its start, or has not applied the entry that the probe asked for.
+    pub(crate) is_catching_up: bool,
+    pub(crate) lag: Lag,
+    /// The likely reason for a far lag; empty if it is not known.
+    pub(crate) lag_cause: String,
+    /// A corrupt file of `/kv`, with what is wrong with it.
+    pub(crate) kv_corruption: Option<String>,
+    /// The same for the ring.
+    pub(crate) ring_corruption: Option<String>,
+    /// How far its clock is ahead of the majority's; `None` if that is not known.
+    pub(crate) clock_offset_ms: Option<i64>,
+    /// If the node has recently joined a cluster with data: how many replicas that cluster had without it.
+    pub(crate) joined_cluster_of: Option<usize>,
+}
+
+/// The response to a probe.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProbeResponse {
+    /// `None`: the node is starting or stopping, or its disk hangs.
+    pub(super) report: Option<NodeReport>,
+    /// The node's wall-clock time, since 1970. Release 3.8 does not tell.
+    pub(super) wall_clock: Option<Duration>,
+    /// From the leader: the replicas that have not caught up.
+    pub(super) lags: BTreeMap<Uuid, Lag>,
+    /// From the leader: the members that are down, unready or unhealthy. The other nodes probe these too.
+    pub(super) suspects: BTreeSet<Uuid>,
+}
+
+/// The response to a probe of release 3.8.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Presence {
+    pub(super) is_full: bool,
+    pub(super) is_departing: bool,
+}
+
+impl NodeReport {
+    /// Lists what is wrong with the node, causes before their consequences.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let mut add = |kind, message| faults.push(Fault { kind, message });
+        if self.is_full {
+            add(FaultKind::DiskFull, "has a full disk".to_owned());
+        }
+        if let Some(file) = self.kv_corruption.as_ref().or(self.ring_corruption.as_ref()) {
+            add(FaultKind::Corruption, format!("has corrupt data in {file}"));
+        }
+        if self.lag.is_far() {
+            add(FaultKind::Lag, self.describe_lag());
+        }
+        if let Some(offset_ms) = self.clock_offset_ms
+            && self.has_wrong_clock()
+        {
+            let size = Span(Duration::from_secs(offset_ms.unsigned_abs().saturating_add(500) / 1_000));
+            let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+            add(FaultKind::Clock, format!("has a clock that is {size} {direction} the majority's"));
+        }
+        faults
+    }
+
+    /// Whether the node has no fault.
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.is_full && self.severity() == Severity::default()
+    }
+
+    /// Whether a quorum of `/kv` may rely on the node.
+    pub(crate) fn counts_for_kv(&self) -> bool {
+        self.counts() && !self.is_catching_up && self.kv_corruption.is_none()
+    }
+
+    /// Whether a quorum of the ring may rely on the node.
+    pub(super) fn counts_for_ring(&self) -> bool {
+        self.counts() && self.ring_corruption.is_none()
+    }
+
+    /// Ranks the faults that take a node out of the load balancer. A full disk is not among them: all replicas fill up
+    /// together, and they must still get the deletes that free the space.
+    pub(super) fn severity(&self) -> Severity {
+        Severity {
+            lags: self.lag.is_far(),
+            is_corrupt: self.kv_corruption.is_some() || self.ring_corruption.is_some(),
+            has_wrong_clock: self.has_wrong_clock(),
+        }
+    }
+
+    fn counts(&self) -> bool {
+        !self.is_full && !self.lag.is_far() && !self.has_wrong_clock()
+    }
+
+    fn has_wrong_clock(&self) -> bool {
+        self.clock_offset_ms.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > clock::FAR)
+    }
+
+    fn describe_lag(&self) -> String {
+        let mut text = format!("is {} s", self.lag.time.as_secs());
+        if self.lag.bytes >= 1 << 20 {
+            text += &format!(" and {} MiB", self.lag.bytes >> 20);
+        }
+        text += " behind the leader";
+        if !self.lag_cause.is_empty() {
+            text += &format!(", because {}", self.lag_cause);
+        }
+        text
+    }
+}
+
+/// How badly a node serves clients. Earlier fields weigh more: lag affects every request, corruption affects some
+/// keys, and a wrong clock affects only writes with a TTL.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Severity {
+    lags: bool,
+    is_corrupt: bool,
+    has_wrong_clock: bool,
+}

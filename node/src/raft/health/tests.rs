@@ -1,0 +1,200 @@
+//! Scenes for the health model.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_ring_core::{Layout, Member, Move, NodeNumber, Slot, Step};
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use super::lag::Lag;
+use super::{Blocker, ClusterHealth, NodeReport};
+
+const ALL: &[u32] = &[1, 2, 3];
+const FIVE: &[u32] = &[1, 2, 3, 4, 5];
+
+/// Each makes a node unhealthy in both keyspaces. They are ordered by severity.
+const FAULTS: [fn(&mut NodeReport); 5] = [full, wrong_clock, corrupt, lagging, lagging_by_bytes];
+
+fn full(report: &mut NodeReport) {
+    report.is_full = true;
+}
+
+fn wrong_clock(report: &mut NodeReport) {
+    report.clock_offset_ms = Some(-7_200_000);
+}
+
+fn corrupt(report: &mut NodeReport) {
+    report.kv_corruption = Some("state/values/1".to_owned());
+    report.ring_corruption = Some("ring/values/1".to_owned());
+}
+
+fn lagging(report: &mut NodeReport) {
+    report.lag = Lag { time: Duration::from_secs(32), bytes: 15 << 20 };
+}
+
+fn lagging_by_bytes(report: &mut NodeReport) {
+    report.lag = Lag { time: Duration::from_secs(1), bytes: 1 << 30 };
+}
+
+fn id(number: u32) -> Uuid {
+    Uuid::from_u128(number.into())
+}
+
+fn ids(numbers: &[u32]) -> BTreeSet<Uuid> {
+    numbers.iter().copied().map(id).collect()
+}
+
+/// A cluster with a ring of one slot, or without a ring if the slot has no owners.
+fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHealth {
+    let member = |number| Member { id: id(number), name: String::new(), zone: String::new(), left: None, settled: 0 };
+    let mut layout = Layout::default();
+    if !owners.is_empty() {
+        layout.members = up.iter().chain(owners).map(|at| (NodeNumber(*at), member(*at))).collect();
+        layout.slots = vec![Slot { owners: owners.iter().copied().map(NodeNumber).collect(), ..Slot::default() }];
+    }
+    let healthy = NodeReport { can_serve: true, ..NodeReport::default() };
+    ClusterHealth {
+        electorates: vec![ids(voters)],
+        learners: &ids(up) - &ids(voters),
+        wanted_voters: 5,
+        min_voters: 3,
+        layout: Arc::new(layout),
+        reports: up.iter().map(|number| (id(*number), healthy.clone())).collect(),
+        ..ClusterHealth::default()
+    }
+}
+
+impl ClusterHealth {
+    fn with(mut self, number: u32, change: impl FnOnce(&mut NodeReport)) -> Self {
+        change(self.reports.get_mut(&id(number)).unwrap());
+        self
+    }
+
+    fn may_stop(&self) -> Vec<u32> {
+        (1..=5).filter(|number| self.is_up(id(*number)) && self.why_must_not_stop(id(*number)).is_none()).collect()
+    }
+
+    fn ready(&self) -> Vec<u32> {
+        let is_ready = |id| self.report(id).is_some_and(|report| report.can_serve) && !self.has_healthier_node_than(id);
+        (1..=5).filter(|number| is_ready(id(*number))).collect()
+    }
+}
+
+fn describe(blockers: &[Blocker]) -> String {
+    let texts: Vec<String> =
+        blockers.iter().map(|blocker| blocker.describe(|id| format!("n{}", id.as_u128()))).collect();
+    texts.join("; ")
+}
+
+#[test]
+fn any_node_may_stop_once_live_nodes_have_all_roles() {
+    assert_eq!(cluster(ALL, ALL, ALL).blockers(), []);
+    assert_eq!(cluster(ALL, ALL, &[]).blockers(), []);
+    assert_eq!(cluster(ALL, &[1], &[1]).blockers(), [Blocker::VotersChange, Blocker::Copies(1)]);
+    assert_eq!(cluster(&[1, 2, 4], ALL, ALL).blockers(), [Blocker::Votes(ids(&[3])), Blocker::Slots(ids(&[3]), 1)]);
+    let leaves = ClusterHealth { departing: ids(&[3]), ..cluster(&[1, 2, 3, 4], &[1, 2, 4], ALL) };
+    assert_eq!(leaves.blockers(), [Blocker::Slots(ids(&[3]), 1)]);
+}
+
+#[test]
+fn an_unhealthy_node_is_no_spare_and_is_the_only_one_that_may_stop() {
+    for fault in FAULTS {
+        for (voters, owners) in [(ALL, &[][..]), (FIVE, ALL)] {
+            let health = cluster(voters, voters, owners).with(3, fault);
+            assert_eq!(health.failures_tolerated(), 0);
+            assert!(matches!(&health.blockers()[..], [Blocker::Unhealthy(nodes)] if nodes.keys().eq([&id(3)])));
+            assert_eq!(health.may_stop(), voters[2..]);
+        }
+        assert_eq!(cluster(FIVE, FIVE, &[]).with(3, fault).blockers(), []);
+        assert_eq!(cluster(ALL, ALL, ALL).with(2, fault).with(3, fault).may_stop(), [0; 0]);
+    }
+    assert_eq!(
+        describe(&cluster(ALL, ALL, ALL).with(3, lagging).blockers()),
+        "n3 is 32 s and 15 MiB behind the leader"
+    );
+}
+
+#[test]
+fn corruption_counts_only_in_its_keyspace() {
+    let health = cluster(ALL, ALL, ALL).with(3, |report| report.ring_corruption = Some(String::new()));
+    assert_eq!((health.kv_failures_tolerated(), health.ring_failures_tolerated()), (1, Some(0)));
+}
+
+#[test]
+fn a_fault_makes_a_node_unready_only_while_a_healthier_node_is_ready() {
+    let three = || cluster(ALL, ALL, ALL);
+    assert_eq!(three().with(3, corrupt).ready(), [1, 2]);
+    assert_eq!(three().with(3, full).ready(), ALL);
+    assert_eq!(three().with(1, corrupt).with(2, corrupt).with(3, corrupt).ready(), ALL);
+    assert_eq!(three().with(1, lagging).with(2, corrupt).with(3, wrong_clock).ready(), [3]);
+    assert_eq!(three().with(1, corrupt).with(2, corrupt).with(3, |new| new.can_serve = false).ready(), [1, 2]);
+    let cut_off = ClusterHealth { alive: ids(ALL), ..cluster(&[3], ALL, ALL).with(3, lagging) };
+    assert_eq!(cut_off.ready(), [0; 0]);
+}
+
+#[test]
+fn a_new_node_waits_for_the_ring_but_not_for_a_larger_or_healthier_cluster() {
+    let waits = |health: ClusterHealth| health.why_new_node_waits(id(2));
+    assert_eq!(waits(cluster(ALL, ALL, &[1, 4, 5])), [Blocker::LostSlots(ids(&[4, 5]), 1)]);
+    assert_eq!(waits(cluster(&[1, 2], &[1], &[1, 4])), [Blocker::LostSlots(ids(&[4]), 1)]);
+    assert_eq!(describe(&waits(cluster(&[1, 2], ALL, &[]))), "n3 does not answer");
+    assert_eq!(describe(&waits(cluster(ALL, ALL, ALL).with(2, full))), "n2 has a full disk");
+    assert_eq!(waits(cluster(&[1, 2], &[1], &[1])), []);
+    assert_eq!(waits(ClusterHealth { wanted_voters: 1, ..cluster(ALL, &[1], ALL) }), []);
+    assert_eq!(waits(cluster(ALL, ALL, ALL).with(3, corrupt)), []);
+
+    let mut stuck = cluster(ALL, ALL, &[1, 2, 4]).with(3, full);
+    let owners = ALL.iter().copied().map(NodeNumber).collect();
+    Arc::make_mut(&mut stuck.layout).slots[0].next = Some(Move { owners, step: Step::Fill });
+    assert_eq!(describe(&stuck.blockers()), "n3 has a full disk");
+    assert_eq!(waits(stuck), []);
+}
+
+#[test]
+fn a_voter_that_keeps_its_vote_while_down_only_uses_up_a_spare() {
+    let fixed = |up| ClusterHealth { min_voters: 5, ..cluster(up, FIVE, &[]) };
+    assert_eq!(fixed(&[1, 2, 3, 4]).blockers(), []);
+    assert_eq!(fixed(ALL).blockers(), [Blocker::Votes(ids(&[4, 5]))]);
+}
+
+#[test]
+fn a_new_node_replaces_one_other_node() {
+    let joined = |voters| cluster(&[2, 3, 4], voters, &[]).with(4, |report| report.joined_cluster_of = Some(3));
+    assert!(joined(&[1, 2, 3, 4]).has_replacement());
+    assert!(!joined(&[2, 3, 4]).has_replacement());
+}
+
+#[test]
+fn a_member_that_a_quorum_needs_must_not_leave() {
+    let why = |health: ClusterHealth, number| health.why_must_not_leave(id(number));
+    assert_eq!(why(cluster(ALL, ALL, ALL), 3), None);
+    assert_eq!(why(cluster(&[1, 2], ALL, ALL), 3), None);
+    assert_eq!(why(cluster(&[1, 2], ALL, &[]), 2), Some(Blocker::NoMajority(ids(&[3]))));
+    assert_eq!(why(cluster(&[1], &[1], &[]), 1), Some(Blocker::NoMajority(ids(&[]))));
+    assert_eq!(why(cluster(ALL, FIVE, &[1, 4, 5]), 4), Some(Blocker::LostSlots(ids(&[4, 5]), 1)));
+    assert_eq!(why(cluster(&[1, 2, 4, 5], FIVE, ALL), 2), Some(Blocker::DownReceivers(ids(&[3]))));
+    assert!(matches!(why(cluster(ALL, ALL, &[]).with(3, corrupt), 2), Some(Blocker::Unhealthy(_))));
+    assert_eq!(why(cluster(ALL, ALL, &[]).with(3, corrupt), 3), None);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Each node is down (5), has one of the faults, or is healthy.
+    #[test]
+    fn the_signals_agree(states in [0..12_usize, 0..12, 0..12, 0..12, 0..12], voters in 1..=5_usize, owners in 0..=3_usize) {
+        let up: Vec<u32> = (1..).zip(states).filter(|(_, state)| *state != 5).map(|(number, _)| number).collect();
+        let mut health = cluster(&up, &FIVE[..voters], &FIVE[5 - owners..]);
+        for (number, state) in (1..).zip(states) {
+            if let Some(fault) = FAULTS.get(state) {
+                health = health.with(number, fault);
+            }
+        }
+        prop_assert_eq!(health.ready().is_empty(), up.is_empty());
+        let all_may_stop = FIVE.iter().all(|number| health.why_must_not_stop(id(*number)).is_none());
+        prop_assert_eq!(all_may_stop, health.failures_tolerated() > 0);
+        prop_assert!(all_may_stop || !health.blockers().is_empty());
+    }
+}
