@@ -174,6 +174,46 @@ async fn each_node_is_replaced_three_times() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Docker"]
+async fn a_node_is_replaced_in_one_order_and_a_minute_later_others_in_the_other() {
+    let mut site = Site::start().await;
+    for _ in 0..3 {
+        site.add(&[]).await;
+    }
+    let load = Load::start(site.client());
+    site.add(&[]).await;
+    site.remove().await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    for _ in 0..2 {
+        site.remove().await;
+        site.add(&[]).await;
+    }
+    let errors = load.finish(&site).await;
+    assert!(errors.is_empty(), "{errors:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Docker"]
+async fn killing_a_container_is_safe_whenever_safe_to_stop_says_so() {
+    let mut site = Site::start().await;
+    for _ in 0..3 {
+        site.add(&[]).await;
+    }
+    let load = Load::start(site.client());
+    for starts_first in [true, false, false, true, true] {
+        if starts_first {
+            site.add(&[]).await;
+        }
+        site.muster(&["wait", "safe-to-stop"]).await;
+        docker(&["rm", "--force", "--volumes", &site.nodes.pop_front().unwrap()]).await;
+        if !starts_first {
+            site.add(&[]).await;
+        }
+    }
+    load.finish(&site).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Docker"]
 async fn three_nodes_scale_to_seven_and_back() {
     let mut site = Site::start().await;
     // Of the four nodes that go, two leave, and two just stop.

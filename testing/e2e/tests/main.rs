@@ -22,6 +22,7 @@ mod full_disks;
 mod gossip;
 mod growth;
 mod half_open;
+mod health;
 mod hostile;
 mod keys;
 mod limits;

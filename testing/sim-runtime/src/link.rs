@@ -22,6 +22,8 @@ pub struct Link {
     pub streams_cut: bool,
     /// The delay of each packet is random in this range.
     pub delay: RangeInclusive<Millis>,
+    /// The bytes that each stream carries in a millisecond; `None`: no limit.
+    pub stream_rate: Option<u64>,
     /// The share of packets that are lost, from 0 to 1.
     pub loss: f64,
     /// The share of datagrams that arrive twice, from 0 to 1.
@@ -31,7 +33,15 @@ pub struct Link {
 impl Default for Link {
     /// A good local network.
     fn default() -> Self {
-        Self { cut: false, datagrams_cut: false, streams_cut: false, delay: 1..=GOOD, loss: 0.0, duplication: 0.0 }
+        Self {
+            cut: false,
+            datagrams_cut: false,
+            streams_cut: false,
+            delay: 1..=GOOD,
+            stream_rate: None,
+            loss: 0.0,
+            duplication: 0.0,
+        }
     }
 }
 

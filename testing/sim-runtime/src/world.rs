@@ -127,6 +127,11 @@ impl World {
         link.draw_delay(disturbances, &mut self.rng)
     }
 
+    /// The bytes that a stream carries in a millisecond, if the link limits them.
+    pub(crate) fn stream_rate(&self, from: usize, to: usize) -> Option<u64> {
+        self.paths.get(&(from, to))?.link.stream_rate
+    }
+
     /// Whether a segment arrives.
     pub(crate) fn segment_passes(&mut self, from: usize, to: usize) -> bool {
         let powered = self.machines[from].powered && self.machines[to].powered;

@@ -278,7 +278,7 @@ impl Cluster {
         let leader = self.leader();
         let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
         // This number is lower while the voters change.
-        let spare = leader.and_then(|leader| self.look(leader, |it| it.view.failures_tolerated()));
+        let spare = leader.and_then(|leader| self.look(leader, |it| it.health.kv_failures_tolerated()));
         let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
         let settled = spare.is_some_and(|spare| spare >= (self.count() - 1) / 2);
         if all_may_vote && settled && nodes.len() == self.count() && voters.as_ref() == Some(&nodes) {

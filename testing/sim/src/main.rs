@@ -40,6 +40,12 @@ mod simulated {
         /// Run the impatient operator instead of faults
         #[arg(long, conflicts_with = "twice")]
         operator: bool,
+        /// With --operator: destroy the nodes that the health signals allow, while other nodes have faults
+        #[arg(long, requires = "operator")]
+        believing: bool,
+        /// With --believing: use the signals of release 3.8, which must fail
+        #[arg(long, requires = "believing")]
+        old_signals: bool,
         /// Print all events of a run
         #[arg(long)]
         story: bool,
@@ -69,7 +75,11 @@ mod simulated {
             if !passed {
                 failed += 1;
                 if !arguments.keep_going {
-                    let kind = if arguments.operator { " --operator" } else { "" };
+                    let kind = match (arguments.operator, arguments.believing) {
+                        (true, true) => " --operator --believing",
+                        (true, false) => " --operator",
+                        (false, _) => "",
+                    };
                     println!("reproduce it with: testing/sim/cargo run --{kind} --from {seed} --story");
                     break;
                 }
@@ -106,7 +116,9 @@ mod simulated {
 
     /// Returns whether the seed has passed.
     fn run_operator(seed: u64, arguments: &Arguments) -> bool {
-        let result = operator::run(seed, Signals::Present);
+        let signals = if arguments.old_signals { Signals::AnswersOnly } else { Signals::Current };
+        let result =
+            if arguments.believing { operator::run_under_faults(seed, signals) } else { operator::run(seed, signals) };
         match &result {
             Ok(story) if arguments.story => println!("seed {seed}: {story}"),
             Ok(story) => println!("seed {seed}: {}", story.lines().next_back().unwrap_or_default()),

@@ -49,6 +49,19 @@ fn nodes_300_ms_apart_elect_a_leader_and_keep_it() {
 }
 
 #[test]
+fn busy_nodes_300_ms_apart_stay_ready() {
+    let mut cluster = start_apart(3, 300);
+    for step in 0..400 {
+        ask(&cluster, step % 3, put("value"));
+        run_for(&mut cluster, 50);
+        for node in 0..3 {
+            let seen = cluster.look_at_parts(node, |parts| (parts.why_not_ready(), parts.status().failures_tolerated));
+            assert_eq!(seen, Some((Vec::new(), 1)), "n{node} at step {step}");
+        }
+    }
+}
+
+#[test]
 fn a_write_does_not_wait_for_earlier_batches() {
     let mut cluster = start_apart(3, 100);
     let leader = cluster.leader().unwrap();

@@ -19,8 +19,8 @@ fn a_silent_member_doubles_the_heartbeats() {
     let calm = count_messages(&mut cluster, leader, follower);
     cluster.sim.pause(silent);
     let hurried = count_messages(&mut cluster, leader, follower);
-    // Both counts include about 40 pings and reports.
-    assert!((130..150).contains(&calm) && (220..250).contains(&hurried), "{calm} and {hurried} messages");
+    // Both counts include about 60 pings, probes and reports.
+    assert!((150..170).contains(&calm) && (240..280).contains(&hurried), "{calm} and {hurried} messages");
 }
 
 #[test]

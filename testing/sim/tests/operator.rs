@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_node::model::Author;
 use muster_sim::cluster::Cluster;
-use muster_sim::operator::{Signals, run};
+use muster_sim::operator::{Signals, run, run_under_faults};
 use muster_sim::ring::RingClient;
 use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
 use muster_test_support::history::ring::RingWrite;
@@ -20,13 +20,61 @@ fn wait_for_voters(cluster: &mut Cluster, count: usize) {
 #[test]
 fn an_impatient_operator_loses_nothing() {
     for seed in 1..=2 {
-        run(seed, Signals::Present).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+        run(seed, Signals::Current).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
 }
 
 #[test]
 fn with_the_old_readiness_the_operator_breaks_the_cluster() {
     assert!((1..=5).any(|seed| run(seed, Signals::CatchUpOnly).is_err()));
+}
+
+#[test]
+fn an_operator_who_believes_the_signals_loses_nothing() {
+    run_under_faults(1, Signals::Current).unwrap_or_else(|story| panic!("{story}"));
+}
+
+#[test]
+fn with_the_signals_of_3_8_that_operator_stops_the_writes() {
+    let story = run_under_faults(1, Signals::AnswersOnly).unwrap_err();
+    assert!(story.ends_with("for new writes: /kv takes none"), "{story}");
+}
+
+#[test]
+fn a_node_that_joined_shortly_before_a_death_takes_over_at_once() {
+    let mut cluster = Cluster::new(1, 4);
+    cluster.replace_after = "5m";
+    (0..3).for_each(|node| cluster.start(node));
+    wait_for_voters(&mut cluster, 3);
+    let write = RingWrite { value: Some("value".to_owned()), context: None };
+    RingClient::new(&cluster, 0).begin(&cluster, 0, "key", Some(write)).wait(&mut cluster);
+    cluster.start(3);
+    until(&mut cluster, "four owners", |cluster| cluster.is_ring_at_rest(0..4).ok());
+    run_for(&mut cluster, 10_000);
+    cluster.stop(0, true);
+    until(&mut cluster, "three owners", |cluster| cluster.is_ring_at_rest(1..4).ok());
+    until(&mut cluster, "the end of the dead member", |cluster| {
+        let status = cluster.look_at_parts(1, |parts| parts.status())?;
+        (status.health.len() == 3 && status.failures_tolerated == 1).then_some(())
+    });
+}
+
+#[test]
+fn a_new_node_stays_unready_while_slots_have_no_quorum() {
+    let mut cluster = Cluster::new(1, 6);
+    cluster.replace_after = "5m";
+    (0..5).for_each(|node| cluster.start(node));
+    wait_for_voters(&mut cluster, 5);
+    let write = RingWrite { value: Some("value".to_owned()), context: None };
+    RingClient::new(&cluster, 0).begin(&cluster, 0, "key", Some(write)).wait(&mut cluster);
+    (3..5).for_each(|node| cluster.stop(node, false));
+    cluster.start(5);
+    run_for(&mut cluster, 50_000);
+    let why_not_ready = |cluster: &Cluster| cluster.look_at_parts(5, |parts| parts.why_not_ready()).unwrap();
+    let failed = why_not_ready(&cluster);
+    assert!(matches!(&failed[..], [(_, why)] if why.contains("no quorum without the disks of n3, n4")), "{failed:?}");
+    cluster.start(3);
+    until(&mut cluster, "its readiness", |cluster| why_not_ready(cluster).is_empty().then_some(()));
 }
 
 #[test]
@@ -76,7 +124,7 @@ fn a_dead_node_without_slots_holds_up_no_move() {
     cluster.stop(owner, false);
     let parts = cluster.look_at_parts(leader, Arc::clone).unwrap();
     let removal = spawn_on(&cluster, leader, async move {
-        while !parts.lifecycle.safe_to_stop().await.ok {
+        while !parts.lifecycle.safe_to_stop(None).await.ok {
             let deadline = Instant::now() + Duration::from_secs(1);
             let _: Result<_, _> = parts.replication.requests.remove(id, &Author::Node, deadline).await;
             sleep(Duration::from_secs(1)).await;
@@ -87,5 +135,5 @@ fn a_dead_node_without_slots_holds_up_no_move() {
 
 #[test]
 fn a_node_that_returns_creates_the_ring_with_live_owners() {
-    run(1_798_533_802, Signals::Present).unwrap_or_else(|story| panic!("{story}"));
+    run(1_798_533_802, Signals::Current).unwrap_or_else(|story| panic!("{story}"));
 }

@@ -174,8 +174,9 @@ impl Connection {
                 return;
             }
             let earliest = direction.in_flight.back().map_or(0, |(due, _)| *due);
-            let due = earliest.max(world.now + world.delay(from, to));
+            let mut due = earliest.max(world.now + world.delay(from, to));
             if let Segment::Bytes(bytes) = &segment {
+                due += world.stream_rate(from, to).map_or(0, |rate| bytes.len() as u64 / rate);
                 direction.bytes_in_flight += bytes.len();
                 let from = self.ends[index(side)];
                 let to = self.ends[index(side.other())];

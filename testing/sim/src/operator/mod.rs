@@ -3,6 +3,8 @@
 //! It waits for readiness after each start, and for `muster wait safe-to-stop` between two stops. It looks at nothing
 //! else, and acts within 20 ms. No acknowledged write may be lost, and writes must always resume.
 
+mod faults;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,6 +16,7 @@ use muster_test_support::history::ring::{RingAnswer, RingExecutor, RingWrite};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+pub use self::faults::run_under_faults;
 use crate::cluster::Cluster;
 use crate::ring::RingClient;
 use crate::scene::{ask, spawn, spawn_on};
@@ -31,7 +34,9 @@ const PACE: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signals {
     /// Those of this release.
-    Present,
+    Current,
+    /// Those of release 3.8: any node may stop while all nodes answer and no disk is full. Runs under faults must fail.
+    AnswersOnly,
     /// Those of release 3.3: a new node is ready once it has caught up. Runs with them must fail.
     CatchUpOnly,
 }
@@ -70,6 +75,10 @@ struct Operator {
 /// # Errors
 /// The story, with the violation as its last line.
 pub fn run(seed: u64, signals: Signals) -> Result<String, String> {
+    run_with(seed, signals, Operator::work)
+}
+
+fn run_with(seed: u64, signals: Signals, work: fn(&mut Operator) -> Result<(), String>) -> Result<String, String> {
     watchdog::begin(seed);
     let mut cluster = Cluster::new(seed, MACHINES);
     let removes = cluster.sim.draw(0..3) > 0;
@@ -84,7 +93,7 @@ pub fn run(seed: u64, signals: Signals) -> Result<String, String> {
     )];
     let mut operator =
         Operator { cluster, signals, removes, parked: BTreeSet::new(), gone: None, acked: Arc::default(), story };
-    let result = operator.work();
+    let result = work(&mut operator);
     let story = operator.story.join("\n");
     match result {
         Ok(()) => Ok(story),
@@ -96,7 +105,7 @@ impl Operator {
     fn work(&mut self) -> Result<(), String> {
         self.start_and_wait(0)?;
         self.cluster.set_founded();
-        self.write_to_kv();
+        self.write_to_kv(0);
         let founders = self.cluster.sim.draw(2..5);
         // The ring may be created at any size of the cluster, and after any change.
         let ring_begins = self.cluster.sim.draw(0..founders + CHANGES / 2);
@@ -196,7 +205,7 @@ impl Operator {
     fn wait_until_ready(&mut self, node: usize) -> Result<(), String> {
         self.wait_for(&format!("the readiness of n{node}"), |this| {
             let mut failed = this.cluster.look_at_parts(node, |parts| parts.why_not_ready()).ok_or("it is starting")?;
-            failed.retain(|(check, _)| this.signals == Signals::Present || check != "takeover");
+            failed.retain(|(check, _)| this.signals != Signals::CatchUpOnly || check != "takeover");
             require(failed.is_empty(), format!("{failed:?}"))
         })
     }
@@ -216,20 +225,22 @@ impl Operator {
                     let deadline = Instant::now() + Duration::from_secs(5);
                     let _: Result<_, _> = replication.requests.remove(id, &Author::Node, deadline).await;
                 }
-                parts.lifecycle.safe_to_stop().await
+                parts.lifecycle.safe_to_stop(None).await
             });
             let check = asking.try_wait(&mut this.cluster)?;
             require(check.ok, check.message)
         })
     }
 
-    fn write_to_kv(&self) {
+    /// Keeps writing new keys. Their values are padded to `length` bytes.
+    fn write_to_kv(&self, length: usize) {
         let nodes = self.cluster.requests.clone();
         let acked = self.acked.clone();
         spawn(&self.cluster, async move {
             for number in 0.. {
                 let key = number.to_string();
-                let put = Call::Put { key: key.clone(), value: key.clone(), condition: Condition::Always, again: None };
+                let value = format!("{key:length$}");
+                let put = Call::Put { key: key.clone(), value, condition: Condition::Always, again: None };
                 if nodes.ask(number % MACHINES, put).await.is_acked() {
                     acked.lock().unwrap().kv.insert(key);
                 }
@@ -260,11 +271,7 @@ impl Operator {
         let last = self.pick(&self.running());
         self.remove(last)?;
         let acked = self.acked.lock().unwrap().clone();
-        self.wait_for("new writes", |this| {
-            let now = this.acked.lock().unwrap();
-            require(now.kv.len() > acked.kv.len() + 1, "/kv takes none")?;
-            require(now.ring.len() > acked.ring.len() + 1, "the ring takes none")
-        })?;
+        self.wait_for_new_writes(LIMIT)?;
         let node = self.pick(&self.running());
         let listed: BTreeSet<String> = self.wait_for("a list of /kv", |this| {
             let list = Call::List { prefix: String::new(), freshness: Freshness::Linearizable };
@@ -290,12 +297,30 @@ impl Operator {
         Ok(())
     }
 
+    fn wait_for_new_writes(&mut self, limit: Millis) -> Result<(), String> {
+        let before = self.acked.lock().unwrap().clone();
+        self.wait_within(limit, "new writes", |this| {
+            let now = this.acked.lock().unwrap();
+            require(now.kv.len() > before.kv.len() + 1, "/kv takes none")?;
+            require(now.ring.len() > before.ring.len() + 1, "the ring takes none")
+        })
+    }
+
     fn wait_for<T>(&mut self, what: &str, look: impl Fn(&mut Self) -> Result<T, String>) -> Result<T, String> {
-        let deadline = now() + LIMIT;
+        self.wait_within(LIMIT, what, look)
+    }
+
+    fn wait_within<T>(
+        &mut self,
+        limit: Millis,
+        what: &str,
+        look: impl Fn(&mut Self) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let deadline = now() + limit;
         loop {
             match look(self) {
                 Ok(found) => return Ok(found),
-                Err(why) if now() >= deadline => return Err(format!("waited {LIMIT} ms for {what}: {why}")),
+                Err(why) if now() >= deadline => return Err(format!("waited {limit} ms for {what}: {why}")),
                 Err(_) => self.run_for(POLL_INTERVAL)?,
             }
         }

@@ -1,0 +1,203 @@
+//! The health signals of real nodes with lag and corruption, and the advice that comes with them.
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
+
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use muster_api::health::{Finding, Level};
+use muster_e2e::cli::{CommandOutput, muster};
+use muster_e2e::cluster::SOON;
+use muster_e2e::netns::Net;
+use muster_e2e::{Cluster, eventually};
+use serde_json::{Value, json};
+
+async fn ask(cluster: &Cluster, node: usize, args: &[&str]) -> CommandOutput {
+    muster(&[&["--endpoint", &cluster.endpoint(node)], args].concat()).await
+}
+
+/// The findings of `muster doctor` that need attention. A busy test machine may have slow disks.
+async fn problems(cluster: &Cluster, node: usize) -> Vec<Finding> {
+    let output = ask(cluster, node, &["doctor", "-o", "json"]).await.json();
+    let mut findings: Vec<Finding> = serde_json::from_value(output["findings"].clone()).unwrap();
+    findings.retain(|finding| finding.level > Level::Note && !finding.what.contains(" is slow: "));
+    findings
+}
+
+/// Waits until `muster doctor` has exactly one problem, which contains `text`.
+async fn only_problem(cluster: &Cluster, node: usize, text: &str) -> Finding {
+    eventually(&format!("one finding with `{text}`"), SOON, async || {
+        let [finding] = problems(cluster, node).await.try_into().ok()?;
+        finding.what.contains(text).then_some(finding)
+    })
+    .await
+}
+
+async fn wait_for_readiness(cluster: &Cluster, node: usize, status: u16) {
+    eventually(&format!("/readyz gives {status}"), 3 * SOON, async || {
+        (cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok()?.status == status).then_some(())
+    })
+    .await;
+}
+
+/// Writes a value that the caches do not keep, and waits until all nodes have it.
+async fn write_large_value(cluster: &mut Cluster) {
+    cluster.http.put(cluster.nodes[0].url("/kv/large"), vec![7; 1 << 20]).ok().await;
+    cluster.same_everywhere("large").await;
+}
+
+/// Corrupts the large value on a node, and has the node read it.
+async fn corrupt(cluster: &Cluster, node: usize) {
+    let node = &cluster.nodes[node];
+    let file = node.dir().join(format!("state/1/values/{:020}", 0));
+    eventually("a read finds the corruption", SOON, async || {
+        std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
+        cluster.http.get(node.url("/kv/large")).send().await.ok().filter(|answer| !answer.is_ok())
+    })
+    .await;
+}
+
+/// Runs the `muster wait` command that a piece of advice names.
+async fn run_advised_wait(cluster: &Cluster, node: usize, advice: &str, timeout: &str) -> CommandOutput {
+    let command = advice.split('`').find(|part| part.starts_with("muster wait")).unwrap();
+    let args: Vec<&str> = command.split(' ').skip(1).chain(["--timeout", timeout]).collect();
+    ask(cluster, node, &args).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
+    let mut cluster = Cluster::start(3).await;
+    write_large_value(&mut cluster).await;
+    let corrupt_node = cluster.leader().await;
+    let [healthy, killed] = [1, 2].map(|offset| (corrupt_node + offset) % 3);
+    corrupt(&cluster, corrupt_node).await;
+
+    // Every signal shows it, also after a restart.
+    eventually("another node leads", SOON, async || {
+        let status = cluster.status(corrupt_node).await;
+        status.leader.filter(|leader| *leader != status.id)
+    })
+    .await;
+    cluster.nodes[corrupt_node].stop().await;
+    cluster.nodes[corrupt_node].start().await;
+    only_problem(&cluster, healthy, "has corrupt data in state/1/values/").await;
+    cluster.http.get(cluster.nodes[corrupt_node].url("/readyz/data_corruption")).expect(503).await;
+    let metric = cluster.nodes[corrupt_node].metric(&cluster.http, "muster_fault{kind=\"corruption\"}").await;
+    assert_eq!(metric, Some(1));
+    eventually("the alarm", SOON, async || {
+        let list = cluster.http.post(cluster.nodes[healthy].url("/v3/maintenance/alarm"), &json!({})).ok().await;
+        (list.json::<Value>()["alarms"][0]["alarm"] == "CORRUPT").then_some(())
+    })
+    .await;
+    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+
+    // While another node is down, the advice keeps the corrupt voter, and a new node can join.
+    cluster.nodes[killed].kill();
+    cluster.nodes[killed].wipe();
+    let advice = eventually("the advice to keep it", SOON, async || {
+        problems(&cluster, healthy).await.into_iter().find(|finding| finding.advice.starts_with("Keep it running"))
+    })
+    .await
+    .advice;
+    assert_ne!(run_advised_wait(&cluster, healthy, &advice, "3s").await.status, Some(0));
+    cluster.nodes[killed].start().await;
+    wait_for_readiness(&cluster, killed, 200).await;
+
+    // The replaced node has no finding any more, and the corrupt one may go.
+    let advice = only_problem(&cluster, healthy, "has corrupt data").await.advice;
+    run_advised_wait(&cluster, healthy, &advice, "30s").await.exits(0);
+    cluster.nodes[corrupt_node].stop().await;
+    cluster.nodes[corrupt_node].wipe();
+    cluster.nodes[corrupt_node].start().await;
+    wait_for_readiness(&cluster, corrupt_node, 200).await;
+    eventually("all is well", SOON, async || problems(&cluster, healthy).await.is_empty().then_some(())).await;
+    assert_eq!(cluster.same_everywhere("large").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
+    let mut cluster = Cluster::start(3).await;
+    write_large_value(&mut cluster).await;
+    for node in 0..3 {
+        corrupt(&cluster, node).await;
+    }
+    for node in 0..3 {
+        wait_for_readiness(&cluster, node, 200).await;
+        let id = cluster.nodes[node].id(&cluster.http).await;
+        assert!(!cluster.client().safe_to_stop_node(id).await.unwrap().ok);
+    }
+    let problems = problems(&cluster, 0).await;
+    assert!(problems.len() == 3 && problems.iter().all(|finding| finding.advice.starts_with("Keep it running")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_voter_behind_a_slow_link_is_no_spare() {
+    let net = Net::new(3).expect("this test needs root and network namespaces");
+    let mut cluster = net.cluster().await;
+    let leader = cluster.leader().await;
+    let slow = (leader + 1) % 3;
+    net.narrow(slow, 2_000, 200).expect("this test needs tc");
+    let began = Instant::now();
+    for key in 0..150 {
+        cluster.http.put(cluster.nodes[leader].url(&format!("/kv/{key}")), vec![7; 100_000]).ok().await;
+    }
+    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    let finding =
+        only_problem(&cluster, leader, "behind the leader, because the leader's data reaches it too slowly").await;
+    assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
+    assert!(finding.what.starts_with(cluster.nodes[slow].name()), "{finding:?}");
+    wait_for_readiness(&cluster, slow, 503).await;
+    assert_eq!(cluster.status(leader).await.failures_tolerated, 0);
+
+    net.widen(slow);
+    wait_for_readiness(&cluster, slow, 200).await;
+    ask(&cluster, leader, &["wait", "safe-to-stop", "--timeout", "20s"]).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten minutes"]
+async fn saturating_writes_raise_no_false_alarm() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    ask(&cluster, leader, &["config", "history-size", "256MiB"]).await.exits(0);
+    let mut load = muster_e2e::Process::new(
+        "bench",
+        muster_e2e::binaries::program("muster"),
+        ["--endpoint", &cluster.endpoint(leader), "bench", "--duration", "10m", "--mix", "write", "--spread"]
+            .map(str::to_owned),
+    );
+    load.spawn();
+    let began = Instant::now();
+    while load.is_running() {
+        for node in &cluster.nodes {
+            cluster.http.get(node.url("/readyz")).ok().await;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    assert!(began.elapsed() >= Duration::from_secs(600), "{}", load.whole_log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn five_voters_that_must_remain_refuse_a_write_on_two_disks() {
+    let mut cluster = Cluster::start(5).await;
+    ask(&cluster, 0, &["config", "min-voters", "6"]).await.exits(1);
+    ask(&cluster, 0, &["config", "min-voters", "5"]).await.exits(0);
+    ask(&cluster, 0, &["config", "voters", "3"]).await.exits(1);
+    (3..5).for_each(|node| cluster.nodes[node].kill());
+    cluster.usable().await;
+    // Without the setting, the dead voters lose their votes after ten seconds.
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert_eq!(cluster.status(0).await.voters.len(), 5);
+    cluster.nodes[2].kill();
+    let write = cluster.http.put(cluster.nodes[0].url("/kv/key?timeout=2s"), "value").send().await.unwrap();
+    assert!(!write.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_start_does_not_advise_forgetting_the_cluster() {
+    let cluster = Cluster::start(3).await;
+    assert!(cluster.nodes.iter().all(|node| !node.process.whole_log().contains("--forget")));
+}
