@@ -49,7 +49,8 @@ impl Operator {
     fn work_under_faults(&mut self) -> Result<(), String> {
         self.start_and_wait(0)?;
         self.cluster.set_founded();
-        for _ in 0..self.cluster.sim.draw(2..5) {
+        // Most clusters have three nodes, where one fault uses up the only spare.
+        for _ in 0..self.pick(&[2, 2, 2, 3, 4]) {
             self.add()?;
         }
         self.write_large_value()?;
