@@ -131,7 +131,11 @@ impl Condition {
                 let spare = status.failures_tolerated as usize;
                 let tolerated = output::count(spare, "failure is tolerated", "failures are tolerated");
                 // Fewer are tolerated while a voter is down, and until the change to these voters is committed.
-                let complete = names.len() == *number && status.spare_voters() == (number - 1) / 2;
+                let all_count = status.spare_voters() == (number - 1) / 2;
+                // A voter with a fault is no spare, but it is alive.
+                let voters = || status.voters.iter().filter_map(|voter| status.health_of(voter.id));
+                let is_only_faulty = voters().all(|voter| voter.up) && voters().any(|voter| !voter.faults.is_empty());
+                let complete = names.len() == *number && (all_count || is_only_faulty);
                 (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
             }
             Self::Down(node) => {

@@ -64,7 +64,7 @@ use std::time::Duration;
 pub use compaction::Compaction;
 pub use engine::Options;
 use full_disks::FullDisks;
-pub use health::HealthMonitor;
+pub(crate) use health::HealthMonitor;
 use leadership::Contact;
 pub use leases::LeaseTime;
 pub(crate) use leases::{LeaseCall, Leases};
@@ -135,7 +135,7 @@ pub struct Replication {
     /// Renewals of leases.
     pub(crate) leases: Leases,
     /// The health of the nodes.
-    pub health: Arc<HealthMonitor>,
+    pub(crate) health: Arc<HealthMonitor>,
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
@@ -323,7 +323,7 @@ impl Replication {
 
     /// Prepares to stop: this node stops campaigning, and hands the leadership over if it leads.
     pub async fn step_aside(&self) {
-        let failures_tolerated = self.health.kv_failures_tolerated();
+        let failures_tolerated = self.health.current().kv_failures_tolerated();
         self.stopping.store(true, Ordering::Relaxed);
         // While entries wait for space, openraft answers nothing, not even the request to stop.
         self.storage.log().stop_waiting();

@@ -269,7 +269,7 @@ impl ClusterView {
     }
 
     /// Whether a change of the membership is under way.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub fn is_changing(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let effective = &metrics.membership_config;

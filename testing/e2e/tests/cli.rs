@@ -88,7 +88,7 @@ async fn the_cluster() {
     let config = at(&cluster, 0, &["config", "-o", "json"]).await.exits(0).json();
     assert_eq!(
         config,
-        serde_json::json!({"voters": 5, "replace_after": "5m", "history_keep": "1h", "history_size": "8GiB"})
+        serde_json::json!({"voters": 5, "min_voters": 3, "replace_after": "5m", "history_keep": "1h", "history_size": "8GiB"})
     );
     at(&cluster, 1, &["config", "replace-after", "7m"]).await.exits(0);
     eventually("all nodes have the new configuration", SOON, async || {
@@ -192,7 +192,7 @@ async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
     .await;
     eventually("the doctor reports the dead voter", SOON, async || {
         let ill = at(&cluster, 0, &["doctor"]).await;
-        ill.out.contains("n3 is down and still counted as a voter").then_some(())
+        ill.out.lines().any(|line| line.starts_with("warning   n3 (") && line.contains("does not answer")).then_some(())
     })
     .await;
     at(&cluster, 0, &["remove", "n3"]).await.exits(0);

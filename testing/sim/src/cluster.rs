@@ -277,14 +277,17 @@ impl Cluster {
         let nodes: BTreeSet<_> = every().filter_map(|node| self.look(node, |it| it.view.me())).collect();
         let leader = self.leader();
         let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
-        // This number is lower while the voters change.
-        let spare = leader.and_then(|leader| self.look(leader, |it| it.health.kv_failures_tolerated()));
+        // The number of failures tolerated would not do here, because the clocks stay wrong after their fault.
+        let is_settled = |parts: &Arc<Parts>| {
+            !parts.replication.view.is_changing()
+                && parts.status().health.iter().filter(|it| it.up).count() >= self.count()
+        };
         let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
-        let settled = spare.is_some_and(|spare| spare >= (self.count() - 1) / 2);
-        if all_may_vote && settled && nodes.len() == self.count() && voters.as_ref() == Some(&nodes) {
+        let all_vote = nodes.len() == self.count() && voters.as_ref() == Some(&nodes);
+        if all_may_vote && all_vote && leader.and_then(|leader| self.look_at_parts(leader, is_settled)) == Some(true) {
             return Ok(());
         }
-        Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}, {spare:?} may fail"))
+        Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}"))
     }
 
     /// Checks that these nodes own equal parts of the ring, and that no slot moves. A ring that does not exist is at rest.

@@ -22,6 +22,6 @@ mod tests;
 pub(crate) use blocker::Blocker;
 pub(super) use lag::CommitTimeline;
 pub(crate) use model::ClusterHealth;
-pub use monitor::HealthMonitor;
+pub(crate) use monitor::HealthMonitor;
 pub(crate) use report::NodeReport;
 pub(super) use report::{Presence, ProbeResponse};

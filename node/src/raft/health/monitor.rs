@@ -43,7 +43,7 @@ type Responses = BTreeMap<Uuid, ProbeResponse>;
 
 /// Keeps track of the cluster's health.
 #[derive(Debug)]
-pub struct HealthMonitor {
+pub(crate) struct HealthMonitor {
     view: Arc<ClusterView>,
     calls: Calls,
     storage: Arc<Storage>,
@@ -96,11 +96,6 @@ impl HealthMonitor {
     pub(crate) async fn find_up(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
         let responses = self.probe_each(ids, None, limit.min(self.view.lately)).await;
         responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
-    }
-
-    /// How many more voters may fail before `/kv` has no healthy quorum.
-    pub fn kv_failures_tolerated(&self) -> usize {
-        self.current().kv_failures_tolerated()
     }
 
     /// How far a replica is behind; `None` unless this node leads and has heard from that replica.
