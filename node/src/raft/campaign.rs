@@ -304,7 +304,11 @@ fn perform(context: &Context, output: Output, findings: &mpsc::Sender<Finding>, 
             let view = &context.view;
             // A voter whose disk hangs leaves the leadership to the others, if there are any.
             let is_unfit = view.disk.borrow().stalled().is_some() && view.voters().len() > 1;
-            if is_unfit || context.stopping.load(Ordering::Relaxed) || !view.eligibility.borrow().may_campaign {
+            if is_unfit
+                || view.has_dropped_state()
+                || context.stopping.load(Ordering::Relaxed)
+                || !view.eligibility.borrow().may_campaign
+            {
                 return;
             }
             // The engine syncs its own vote first. A second request before that is done would make it begin anew, and

@@ -42,7 +42,11 @@ impl Replication {
         let view = &self.view;
         match kind {
             APPEND_STREAM => {
-                let intake = Intake { raft: view.raft.clone(), log: self.storage.log().clone() };
+                let intake = Intake {
+                    raft: view.raft.clone(),
+                    log: self.storage.log().clone(),
+                    state: self.storage.state().clone(),
+                };
                 let mut eligibility = view.eligibility.clone();
                 let served = tokio::select! {
                     served = replication_stream::serve(&intake, stream, &view.contact) => served,
@@ -53,7 +57,9 @@ impl Replication {
                 served
             }
             CALL_STREAM => rpc::serve(stream.into_split(), |call| answer(self, from, call)).await,
-            SNAPSHOT_STREAM => snapshot_stream::serve(&view.raft, self.storage.state(), stream).await,
+            SNAPSHOT_STREAM => {
+                snapshot_stream::serve(&view.raft, self.storage.state(), &self.snapshot_room, stream).await
+            }
             other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("streams of kind {other} are not known"))),
         }
     }
@@ -72,6 +78,9 @@ async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
         // A node whose disk may be an old copy grants nothing and does not campaign. No answer is no vote, and leaves
         // the candidate's term alone.
         Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = forbidden() => refused,
+        Call::Transfer(request) if this.view.has_dropped_state() && request.to_node_id().0 == this.view.me() => {
+            stopped("it has dropped its data and waits for a snapshot")
+        }
         Call::Vote(request) => handle_vote(&this.view, Round::Vote, request).await.map_or_else(stopped, Answer::Vote),
         Call::PreVote(request) => {
             handle_vote(&this.view, Round::PreVote, request).await.map_or_else(stopped, Answer::Vote)

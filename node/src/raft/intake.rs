@@ -19,6 +19,7 @@ use postcard::ser_flavors::Size;
 use super::types::{Raft, TypeConfig};
 use super::wire::AppendResponse;
 use crate::storage::log::Log;
+use crate::storage::state::State;
 
 /// The answer is delayed by this, because the leader sends the entries again at once. Well below the time that it waits
 /// for an answer.
@@ -28,6 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Intake {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<Log>,
+    pub(crate) state: Arc<State>,
 }
 
 impl Intake {
@@ -46,6 +48,9 @@ impl Intake {
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, RaftError<TypeConfig>> {
+        if self.state.is_dropped() {
+            return self.demand_snapshot(request).await;
+        }
         let sent = request.entries.len();
         if self.is_full() && !self.fits(&request) {
             let last = self.log.bounds().last.map(|last| last.index);
@@ -61,6 +66,26 @@ impl Intake {
             }
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        })
+    }
+
+    /// Follows the leader, but denies having any entry, because entries cannot restore a dropped state. A leader that
+    /// still has the entries after this node's log then goes back to the start of its log, and sends a snapshot.
+    async fn demand_snapshot(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResponse, RaftError<TypeConfig>> {
+        let heartbeat =
+            AppendEntriesRequest { vote: request.vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        Ok(match self.raft.append_entries(heartbeat).await? {
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+            Ok(_) if request.prev_log_id.is_none() && request.entries.is_empty() => AppendResponse::Success,
+            // This leader has never purged its log. It sends a snapshot once it has.
+            Ok(_) if request.prev_log_id.is_none() => {
+                tokio::time::sleep(PAUSE).await;
+                AppendResponse::PartialSuccess(None)
+            }
+            Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
         })
     }
 
@@ -87,7 +112,8 @@ mod tests {
         let storage = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 1 << 60, ..StorageOptions::default() };
         let storage = Arc::new(Storage::open(dir.path(), &storage).unwrap());
         let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
-        let intake = Intake { raft: this.view.raft.clone(), log: storage.log().clone() };
+        let intake =
+            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
         let entry = Entry { log_id: log_id(Position { term: 1, index: 0 }), payload: Payload::Blank };
         let says = async |leader: u64, entries| {
             let vote = Vote::new_committed(leader, NodeId::from(leader));
@@ -96,6 +122,32 @@ mod tests {
         };
         assert_eq!(says(2, vec![entry]).await, AppendResponse::PartialSuccess(None));
         assert_eq!(says(3, Vec::new()).await, AppendResponse::Success);
+        this.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_follower_with_a_dropped_state_takes_no_entries() {
+        let dir = TempDir::new().unwrap();
+        let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
+        let storage = Arc::new(Storage::open(dir.path(), &options).unwrap());
+        let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
+        let intake =
+            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+        let at = |index| Position { term: 1, index };
+        let append = async |term: u64, index: u64| {
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(term, NodeId::from(term)),
+                prev_log_id: index.checked_sub(1).map(|previous| log_id(at(previous))),
+                leader_commit: None,
+                entries: vec![Entry { log_id: log_id(at(index)), payload: Payload::Blank }],
+            };
+            timeout(DEADLINE, intake.append(request)).await.expect("a response").unwrap()
+        };
+        assert_eq!(append(2, 0).await, AppendResponse::Success);
+        storage.state().drop_keys(at(9)).unwrap();
+        assert_eq!(append(3, 1).await, AppendResponse::Conflict);
+        assert!(matches!(append(2, 1).await, AppendResponse::HigherVote(_)), "it follows the new leader");
+        assert_eq!(storage.log().bounds().last, Some(at(0)));
         this.shutdown().await;
     }
 }

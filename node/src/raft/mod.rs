@@ -43,6 +43,7 @@ mod round_trips;
 mod rounds;
 #[cfg(simulated)]
 mod simulated;
+mod snapshot_room;
 mod snapshot_stream;
 mod stamps;
 mod state_machine;
@@ -78,6 +79,8 @@ pub use requests::Requests;
 pub use rollback::{Disqualification, Eligibility, Guard, Others, Registries};
 #[cfg(simulated)]
 pub use simulated::to_json;
+use snapshot_room::SnapshotRoom;
+pub use snapshot_room::SnapshotShortage;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -143,6 +146,7 @@ pub struct Replication {
     transfer: Transfer,
     mailbox: mpsc::Sender<(Uuid, Vec<u8>)>,
     snapshots: snapshot_stream::Progress,
+    snapshot_room: SnapshotRoom,
     stopping: Arc<AtomicBool>,
     /// Whether entries wait for space on the disk before they are applied.
     waits_for_space: Arc<AtomicBool>,
@@ -219,6 +223,8 @@ impl Replication {
             activity: activity_seen,
             disk: storage.disk(),
             clock: Arc::default(),
+            progress: storage.state().progress(),
+            snapshot_shortage: Default::default(),
             full_disks: FullDisks::default(),
             round_trips,
             election_timeout: options.election_timeout,
@@ -248,6 +254,7 @@ impl Replication {
             state: storage.state().clone(),
         };
         let controller = Controller::new(calls.clone(), transfer.clone(), reads.clone());
+        let snapshot_room = SnapshotRoom::new(view.clone(), storage.clone(), health.clone());
         let requests = Requests {
             view: view.clone(),
             users: storage.state().users(),
@@ -297,6 +304,7 @@ impl Replication {
             transfer,
             mailbox,
             snapshots,
+            snapshot_room,
             stopping,
             waits_for_space,
             tasks: tasks.map(AbortOnDropHandle::new),

@@ -2,7 +2,8 @@
 //!
 //! The sender reads frames from a consistent view on blocking threads, a few ahead of the socket. The receiver builds
 //! the new state beside the present one, and hands it to openraft when it is complete. TCP slows the sender to the
-//! receiver's pace.
+//! receiver's pace. From cluster version 4.0 on, the sender first offers the snapshot with its size, so that the receiver
+//! can make room for it (`snapshot_room.rs`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,12 +20,14 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::network::unreachable;
+use super::snapshot_room::{OfferResponse, SnapshotRoom};
 use super::state_machine::SnapshotData;
 use super::types::{NodeId, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote, position};
 use super::wire::SNAPSHOT_STREAM;
+use crate::model::ClusterVersion;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerStream, Peers};
-use crate::storage::snapshot::StagedSnapshot;
+use crate::storage::snapshot::{SnapshotSize, SnapshotView, StagedSnapshot};
 use crate::storage::state::{State, StateError};
 
 /// Frames read ahead of the socket, and received ahead of the disk: enough to overlap both, at 256 KiB each little
@@ -32,6 +35,8 @@ use crate::storage::state::{State, StateError};
 const AHEAD: usize = 4;
 /// A peer that sends nothing and takes nothing for this long is given up.
 const STALL: Duration = Duration::from_secs(30);
+/// How long the receiver waits for the first message.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// 3 s before a failed snapshot is sent again. Otherwise a receiver without room would be sent gigabytes without a
 /// pause.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -39,9 +44,18 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A message to the receiver. It answers the last one with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
-    Begin { vote: Vote, meta: SnapshotMeta },
+    Begin {
+        vote: Vote,
+        meta: SnapshotMeta,
+    },
     Frame(Bytes),
     End,
+    /// Replaces `Begin` from cluster version 4.0 on. The receiver answers it with an [`OfferResponse`].
+    Offer {
+        vote: Vote,
+        meta: SnapshotMeta,
+        size: SnapshotSize,
+    },
 }
 
 /// The snapshots that are being sent or were installed, by receiver.
@@ -132,10 +146,27 @@ async fn transfer(
     shown: impl Fn(u8, u64),
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let (reader, mut writer) = stream.into_split();
+    let mut reader = FrameReader::new(reader);
     let mut buffer = BytesMut::new();
-    frame::put(&mut buffer, 0, &Message::Begin { vote, meta: snapshot.meta.clone() })?;
+    let meta = snapshot.meta;
+    let mut view = snapshot.snapshot.into_view()?;
+    if view.version() >= ClusterVersion::V4_0 {
+        let size;
+        (size, view) = measure(view).await?;
+        frame::put(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
+        frame::write(&mut writer, &buffer, STALL).await?;
+        buffer.clear();
+        match reader.next_within(STALL).await? {
+            Some((_, OfferResponse::Accept)) => {}
+            Some((_, OfferResponse::AcceptWithoutHistory)) => view.omit_history().map_err(io::Error::other)?,
+            Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver has no room for it yet")),
+            None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+        }
+    } else {
+        frame::put(&mut buffer, 0, &Message::Begin { vote, meta })?;
+    }
     // On a blocking thread, because it waits while the state's engine syncs a table.
-    let mut source = spawn_blocking(move || snapshot.snapshot.reader()).await.map_err(io::Error::other)??;
+    let mut source = blocking(move || view.reader()).await.map_err(io::Error::other)?;
     let expected = source.expected_bytes();
     let (frames, mut ready) = mpsc::channel::<Result<(Bytes, u8), StateError>>(AHEAD);
     let reading = tokio::spawn(async move {
@@ -166,28 +197,55 @@ async fn transfer(
     frame::put(&mut buffer, number + 1, &Message::End)?;
     writer.write_all(&buffer).await?;
     // No time-out: the receiver syncs gigabytes before it answers.
-    let answer = FrameReader::new(reader).next::<SnapshotResponse<TypeConfig>>().await?;
+    let answer = reader.next::<SnapshotResponse<TypeConfig>>().await?;
     answer.map(|(_, answer)| answer).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
 }
 
+async fn measure(view: Box<SnapshotView>) -> io::Result<(SnapshotSize, Box<SnapshotView>)> {
+    blocking(move || Ok((view.size()?, view))).await.map_err(io::Error::other)
+}
+
 /// Receives a snapshot, installs it and answers. The present state stays until the new one is complete.
-pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, stream: PeerStream) -> io::Result<()> {
+pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotRoom, stream: PeerStream) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(reader);
-    let Some((_, Message::Begin { vote, meta })) = reader.next_within(STALL).await? else {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a snapshot that does not begin with its meta data"));
+    // The sender reads all its rows before the offer, which may take longer than `STALL`.
+    let (vote, meta, size) = match reader.next_within(OFFER_TIMEOUT).await? {
+        Some((_, Message::Begin { vote, meta })) => (vote, meta, None),
+        Some((_, Message::Offer { vote, meta, size })) => (vote, meta, Some(size)),
+        Some((_, Message::Frame(_) | Message::End)) | None => {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a snapshot that does not begin with its meta data",
+            ));
+        }
     };
+    let last = meta.last_log_id.map(position);
+    if let Some(size) = size {
+        let response = room.handle_offer(last, size).await;
+        let mut buffer = BytesMut::new();
+        frame::put(&mut buffer, 0, &response)?;
+        frame::write(&mut writer, &buffer, STALL).await?;
+        if response == OfferResponse::NoRoom {
+            room.make_room(last, size).await;
+            return Ok(());
+        }
+    }
     log::info!("receiving a snapshot up to {}", meta.last_log_id.map(|id| id.to_string()).unwrap_or_default());
     let (frames, staged) = stage(state.clone());
+    let mut received = 0;
     let sent = loop {
         match reader.next_within(STALL).await? {
             Some((_, Message::Frame(bytes))) => {
+                received += bytes.len() as u64;
                 if frames.send(bytes).await.is_err() {
                     break false;
                 }
             }
             Some((_, Message::End)) => break true,
-            Some((_, Message::Begin { .. })) | None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+            Some((_, Message::Begin { .. } | Message::Offer { .. })) | None => {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+            }
         }
     };
     if sent {
@@ -195,7 +253,15 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, stream: PeerStream) -
         let _: Result<_, _> = frames.send(Bytes::new()).await;
     }
     drop(frames);
-    let staged = staged.await.map_err(io::Error::other)?.and_then(|staged| as_announced(&meta, staged));
+    let staged = match staged.await.map_err(io::Error::other)? {
+        Ok(Some(staged)) => as_announced(&meta, staged),
+        Ok(None) => {
+            drop((reader, writer));
+            room.handle_overflow(last, received, size.is_some()).await;
+            return Ok(());
+        }
+        Err(error) => Err(error),
+    };
     let staged = staged.inspect_err(|error| log::warn!("{error}")).map_err(io::Error::other)?;
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(staged) };
     let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
@@ -214,18 +280,28 @@ fn as_announced(meta: &SnapshotMeta, staged: StagedSnapshot) -> Result<StagedSna
     Err(StateError(format!("a snapshot up to {found:?} was refused: it was announced as one up to {announced:?}")))
 }
 
-type Staging = tokio::task::JoinHandle<Result<StagedSnapshot, StateError>>;
+type Staging = tokio::task::JoinHandle<Result<Option<StagedSnapshot>, StateError>>;
 
 /// Writes the frames from the channel until an empty one. If the channel closes before that, discards them all.
+/// The result is `None` if the disk had no room.
 fn stage(state: Arc<State>) -> (mpsc::Sender<Bytes>, Staging) {
     let (frames, mut arriving) = mpsc::channel::<Bytes>(AHEAD);
     let staged = tokio::spawn(async move {
         let mut writer = blocking(move || state.receive_snapshot()).await?;
         while let Some(frame) = arriving.recv().await {
             if frame.is_empty() {
-                return blocking(move || writer.finish()).await;
+                return blocking(move || writer.finish().map(Some)).await;
             }
-            writer = blocking(move || writer.write_frame(&frame).map(|()| writer)).await?;
+            let written = blocking(move || match writer.write_frame(&frame) {
+                Ok(()) => Ok(Some(writer)),
+                Err(error) if writer.is_out_of_room() => {
+                    log::warn!("{error}");
+                    Ok(None)
+                }
+                Err(error) => Err(error),
+            });
+            let Some(returned) = written.await? else { return Ok(None) };
+            writer = returned;
         }
         // Discarding waits for the disk as well.
         blocking(move || {

@@ -15,7 +15,7 @@ use super::types::{
 };
 use crate::model::{ClusterOperation, Command, Write};
 use crate::storage::log::Log;
-use crate::storage::snapshot::{SnapshotReader, SnapshotView, StagedSnapshot};
+use crate::storage::snapshot::{SnapshotView, StagedSnapshot};
 use crate::storage::state::{self, State, StateChange, StateError};
 use crate::storage::{DiskSpace, in_place};
 
@@ -41,10 +41,10 @@ pub(crate) enum SnapshotData {
 }
 
 impl SnapshotData {
-    /// The frames to send. Fails for a received snapshot.
-    pub(crate) fn reader(&self) -> io::Result<SnapshotReader> {
+    /// Returns the view to send. Fails for a received snapshot.
+    pub(crate) fn into_view(self) -> io::Result<Box<SnapshotView>> {
         match self {
-            Self::View(view) => view.reader().map_err(io::Error::other),
+            Self::View(view) => Ok(view),
             Self::Staged(_) => Err(io::Error::other("a received snapshot is installed, not sent")),
         }
     }

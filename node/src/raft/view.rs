@@ -11,6 +11,7 @@ use muster_cluster::swim::MemberState;
 use muster_ring_core::Layout;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -20,11 +21,13 @@ use super::leadership::{Contact, Leadership};
 use super::membership::Configuration;
 use super::rollback::Eligibility;
 use super::round_trips::RoundTrips;
+use super::snapshot_room::SnapshotShortage;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
 use crate::clock::ClusterClock;
 use crate::members::roster::{Card, Phase, Roster, RosterEntry};
 use crate::model::{ClusterVersion, settings};
-use crate::storage::{DiskSpace, DiskState};
+use crate::storage::state::Progress;
+use crate::storage::{DiskSpace, DiskState, Position};
 
 /// 5 s: several times what gossip takes after a start to hear of every live member.
 const GOSSIP_WARM_UP: Duration = Duration::from_secs(5);
@@ -76,6 +79,9 @@ pub struct ClusterView {
     pub(super) activity: watch::Receiver<Activity>,
     pub(super) disk: watch::Receiver<DiskState>,
     pub(crate) clock: Arc<ClusterClock>,
+    pub(super) progress: watch::Receiver<Progress>,
+    /// The last entry of the snapshot that did not fit, and the shortage.
+    pub(super) snapshot_shortage: Mutex<Option<(Option<Position>, SnapshotShortage)>>,
     pub(super) full_disks: FullDisks,
     pub(super) round_trips: RoundTrips,
     /// How long a voter waits for a silent leader.
@@ -378,6 +384,18 @@ impl ClusterView {
             return self.reached(id);
         }
         id == self.me || self.roster.borrow().members.get(&id).is_some_and(alive)
+    }
+
+    /// Returns the shortage of disk space that keeps this node from receiving the snapshot that it needs.
+    pub fn snapshot_shortage(&self) -> Option<SnapshotShortage> {
+        let (last, shortage) = (*self.snapshot_shortage.lock())?;
+        (self.progress.borrow().applied < last).then_some(shortage)
+    }
+
+    /// Whether this node has dropped its `/kv` state and waits for a snapshot. It still votes, but it serves no reads,
+    /// accepts no entries and does not campaign.
+    pub fn has_dropped_state(&self) -> bool {
+        self.progress.borrow().is_dropped
     }
 
     /// Whether this node's disk is so full that it applies no entries.

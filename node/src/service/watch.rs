@@ -136,8 +136,13 @@ impl Watches {
         let mut next_round = Instant::now();
         loop {
             let end = Cursor::at(progress.borrow_and_update().revision + 1);
+            let is_dropped = self.state.is_dropped();
             let (position, is_wanted) = {
-                let table = self.table.lock();
+                let mut table = self.table.lock();
+                if is_dropped {
+                    // Wakes the idle watches, which then end with an error.
+                    table.restart(end);
+                }
                 (table.position, !table.slots.is_empty())
             };
             if !is_wanted || position.at >= end {
@@ -316,15 +321,17 @@ impl Watcher {
         tokio::task::coop::consume_budget().await;
         let (mut next, mut pieces) = poll_fn(|cx| {
             let mut table = self.watches.table.lock();
+            self.watches.state.check_not_dropped()?;
             let Some(slot) = table.slots.get_mut(&self.id) else { return Poll::Pending };
             if slot.is_idle {
                 slot.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
             let next = slot.next;
-            Poll::Ready((next, if table.position.at < self.past { Vec::new() } else { table.recent_from(next.at) }))
+            let pieces = if table.position.at < self.past { Vec::new() } else { table.recent_from(next.at) };
+            Poll::Ready(Ok::<_, ReadError>((next, pieces)))
         })
-        .await;
+        .await?;
         if pieces.is_empty() {
             let _turn = match &self.group {
                 Some(WatchGroup(turns)) => turns.acquire().await.ok(),

@@ -400,6 +400,11 @@ impl Storage {
         self.log.disk()
     }
 
+    /// Measures the free space now; `None` if the system does not report it. Blocks.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        log::free_bytes(&self.dir)
+    }
+
     /// Purges all entries that the state has on disk, if the disk is full. A node calls this before it starts
     /// replication: later, the purge could wait behind entries that wait for space.
     pub fn purge_if_full(&self) {

@@ -169,3 +169,107 @@ async fn write_and_delete(space: &str, folder: &str) {
     .await;
     figure("bytes of tables and values after 60 MB were deleted", &left.to_string());
 }
+
+/// Overwrites `keys` values of 1 MB through a node, and retries while the disks are full.
+async fn overwrite(cluster: &Cluster, node: usize, keys: u64, round: u8) {
+    for key in 0..keys {
+        eventually("the write is taken", 3 * SOON, async || {
+            let call = cluster.http.put(cluster.nodes[node].url(&format!("/kv/large/{key}")), vec![round; MB]);
+            call.send().await.ok().filter(|response| response.is_ok())
+        })
+        .await;
+    }
+}
+
+/// Starts three nodes with 60 MB of data, and lets one follower fall so far behind that it needs a snapshot. That follower
+/// is paused, and its disk has `free` bytes left. Returns it after the leader.
+async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
+    disk.fill(1 << 30);
+    let mut cluster = Plan::new(3).args(&["--snapshot-every", "4MiB", "--log-keep", "4MiB"]).lay();
+    let follower = 2;
+    symlink(disk.path(), cluster.nodes[follower].dir()).unwrap();
+    cluster.nodes[follower].process.args_mut().extend(["--priority".to_owned(), "-1".to_owned()]);
+    cluster.registry.start().await;
+    if cluster.start_all().await == follower {
+        cluster.nodes[follower].stop().await;
+        cluster.leader_among(&[0, 1]).await;
+        cluster.nodes[follower].start().await;
+    }
+    let leader = cluster.settled().await;
+    cluster.http.put(cluster.nodes[leader].url("/d/ring"), "kept").query("w", "all").ok().await;
+    overwrite(&cluster, leader, 60, 1).await;
+    overwrite(&cluster, leader, 60, 2).await;
+    cluster.same_everywhere("large/59").await;
+    cluster.nodes[follower].process.pause();
+    disk.fill(free);
+    overwrite(&cluster, leader, 60, 3).await;
+    overwrite(&cluster, leader, 60, 4).await;
+    (disk, cluster, leader, follower)
+}
+
+async fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
+    eventually(text, 6 * SOON, async || cluster.nodes[node].process.has_logged(text).then_some(())).await;
+}
+
+/// Waits until the follower has the last values. Until then, it must never say that a key is absent.
+async fn wait_until_caught_up(cluster: &Cluster, follower: usize) {
+    eventually("the follower has caught up", 6 * SOON, async || {
+        let read = cluster.http.get(cluster.nodes[follower].url("/kv/large/59")).send().await.ok()?;
+        assert_ne!(read.status, 404);
+        (read.is_ok() && read.body[0] == 4).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_follower_drops_its_history_to_make_room_for_a_snapshot() {
+    // The leader's history of 180 MB does not fit even then.
+    let (_disk, cluster, _, follower) = follower_behind(100 * MB as u64).await;
+    cluster.nodes[follower].process.resume();
+    wait_until_caught_up(&cluster, follower).await;
+    let process = &cluster.nodes[follower].process;
+    assert!(process.has_logged("dropping this node's history"));
+    assert!(!process.has_logged("dropping the outdated /kv data"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_follower_drops_its_state_for_a_snapshot_only_beside_a_healthy_quorum() {
+    let (disk, mut cluster, leader, follower) = follower_behind(100 * MB as u64).await;
+    let other = 1 - leader;
+    // At this level the follower cannot even drop its history, and the snapshot fits only in place of all its data.
+    disk.fill(20 * MB as u64);
+    cluster.nodes[other].process.pause();
+    cluster.nodes[follower].process.resume();
+    wait_for_log(&cluster, follower, "there is no healthy quorum without this node").await;
+    assert_eq!(cluster.http.get(cluster.nodes[follower].url("/kv/large/0")).ok().await.body.len(), MB);
+    cluster.nodes[other].process.resume();
+
+    // A crash right after the drop, and a restart while there is nobody to send a snapshot.
+    let key = cluster.nodes[follower].url("/kv/large/0");
+    eventually("the follower has dropped its state", 6 * SOON, async || {
+        cluster.http.get(&key).send().await.ok().filter(|read| read.text().contains("has dropped its outdated data"))
+    })
+    .await;
+    cluster.nodes[follower].kill();
+    disk.power_off(None);
+    cluster.nodes[leader].process.pause();
+    cluster.nodes[other].process.pause();
+    cluster.nodes[follower].start().await;
+    for path in ["/kv/large/0", "/kv/absent", "/kv", "/watch", "/d/ring"] {
+        cluster.http.get(cluster.nodes[follower].url(path)).query("timeout", "1s").expect(503).await;
+    }
+    let request = serde_json::json!({"key": "YQ==", "serializable": true});
+    let range = cluster.http.post(cluster.nodes[follower].url("/v3/kv/range"), &request);
+    assert!(!range.send().await.unwrap().is_ok());
+
+    // The next leader has to find out by itself that the follower needs a snapshot.
+    cluster.nodes[leader].kill();
+    cluster.nodes[other].process.resume();
+    wait_until_caught_up(&cluster, follower).await;
+    assert!(!cluster.nodes[follower].process.has_logged("campaigning"));
+    cluster.http.put(cluster.nodes[follower].url("/kv/after"), "the follower is a part of the quorum").ok().await;
+    assert_eq!(cluster.http.get(cluster.nodes[follower].url("/d/ring")).ok().await.text(), "kept");
+}

@@ -124,6 +124,7 @@ async fn guarded(
     };
     // A node without data answers questions about itself. Reads of keys fail, unless they wait for the data.
     if is_uninformed && only_reads(request) && app.gate.is_enabled() {
+        app.keyspace.has_data()?;
         return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
     }
     let shows_members = matches!(at.route, Route::Members | Route::State | Route::ClusterHealth);

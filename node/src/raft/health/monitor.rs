@@ -281,7 +281,7 @@ impl HealthMonitor {
         let view = &self.view;
         let applied = self.applied_index();
         let has_leader = view.leader().is_some();
-        let is_in_sync = has_leader && self.reads.has_caught_up();
+        let is_in_sync = has_leader && self.reads.has_caught_up() && !view.has_dropped_state();
         // Without a leader, there is nothing to be behind.
         let lag = if has_leader { self.lag_at(applied.unwrap_or(0)) } else { Lag::default() };
         let corrupt_files = self.storage.corrupt_files();

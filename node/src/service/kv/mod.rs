@@ -130,8 +130,9 @@ impl Keyspace {
     }
 
     /// Refuses a read before this node has received the data once, since every key would seem to be absent. Later the
-    /// node answers by itself, however long it was down.
+    /// node answers by itself, however long it was down, unless it has dropped its state for a snapshot.
     pub fn has_data(&self) -> Result<(), ReadError> {
+        self.state.check_not_dropped()?;
         if self.had_data || self.reads.has_caught_up() || self.view.leads() {
             return Ok(());
         }
@@ -143,6 +144,9 @@ impl Keyspace {
     /// Full disks can keep a node from catching up. Without authentication it does not try then, so that its clients can
     /// delete keys, or learn why their writes fail.
     pub fn is_in_touch(&self) -> bool {
+        if self.state.is_dropped() {
+            return false;
+        }
         let is_stuck = self.view.cannot_apply();
         if !is_stuck && self.reads.is_in_touch(&self.view) {
             return true;

@@ -168,6 +168,7 @@ impl Keyspace {
     /// Has a majority confirm the commit index, and waits until this node has applied it. Each retry asks for a new
     /// index.
     pub async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.state.check_not_dropped()?;
         let point = self.ask_leader(deadline, || self.reads.confirm()).await?;
         tokio::select! {
             // Usually, the entry is applied already.
@@ -232,7 +233,9 @@ impl Keyspace {
         let mut progress = self.progress.clone();
         let reached = |progress: &Progress| progress.applied.is_some_and(|applied| applied.index >= point.index);
         match timeout_at(deadline, progress.wait_for(reached)).await {
-            Ok(Ok(_)) => {
+            Ok(Ok(progress)) => {
+                drop(progress);
+                self.state.check_not_dropped()?;
                 self.reads.applied(point);
                 Ok(())
             }

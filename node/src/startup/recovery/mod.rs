@@ -56,6 +56,12 @@ pub enum RecoveryError {
          set-aside-... in it with --data-dir"
     )]
     BeingSetAside(PathBuf),
+    /// The node has dropped its state, and has not received the snapshot for which it made room.
+    #[error(
+        "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's data \
+         directory, or restore a backup"
+    )]
+    Dropped(PathBuf),
     /// The node never received an entry.
     #[error(
         "the node in {0} holds no data of a cluster; name the data dir of a node that does, or start this node: it \
@@ -178,6 +184,9 @@ fn open(dir: &Path) -> Result<Storage, RecoveryError> {
 fn look(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
     let failed = |cause| RecoveryError::Io { path: dir.to_owned(), cause };
     let identity = Identity::open(dir, true)?;
+    if storage.state().is_dropped() {
+        return Err(RecoveryError::Dropped(dir.to_owned()));
+    }
     let found = offline::look(storage).map_err(failed)?;
     let has_joined = found.last.is_some() && !found.voters.is_empty();
     let Some(cluster_id) = storage.cluster_id().filter(|_| has_joined) else {

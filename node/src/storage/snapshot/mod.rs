@@ -16,13 +16,15 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use lsm_tree::Slice;
+use serde::{Deserialize, Serialize};
 
 use super::log::free_bytes;
 use super::state::{
-    APPLIED, Contents, EventLog, Generation, LiveValues, RowIter, Search, SequentialReader, Snapshot, Start,
-    StateError, ValueReceiver, applied, records,
+    APPLIED, Applied, Contents, EventLog, Generation, LiveValues, RowIter, Search, SequentialReader, Snapshot, Start,
+    StateError, ValueReceiver, applied, records, whole_len,
 };
 use super::{Position, RESERVE};
+use crate::model::ClusterVersion;
 
 mod frame;
 
@@ -53,8 +55,26 @@ pub struct SnapshotView {
     pub(super) snapshot: Snapshot,
     /// The oldest revision whose events are sent, and the events.
     pub(super) history: Option<(u64, Contents)>,
-    pub(super) applied: Option<Position>,
+    pub(super) applied: Applied,
     pub(super) membership: Option<Bytes>,
+    pub(super) version: ClusterVersion,
+}
+
+/// An estimate of the disk space that a snapshot takes at its receiver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotSize {
+    /// Bytes of the snapshot [without its history](SnapshotView::omit_history).
+    pub state_bytes: u64,
+    /// Bytes that the history adds.
+    pub history_bytes: u64,
+}
+
+impl SnapshotSize {
+    /// Returns the bytes that a receiver leaves free. A dropped state writes no tables, so it only has to stay clear of
+    /// [`DiskSpace::Critical`](super::DiskSpace::Critical).
+    pub fn reserve(is_state_dropped: bool) -> u64 {
+        if is_state_dropped { RESERVE / 2 } else { RESERVE }
+    }
 }
 
 /// Reads a view as frames.
@@ -91,6 +111,7 @@ pub struct SnapshotWriter {
     events_end: Option<u64>,
     /// Bytes that the writer leaves free on the disk.
     spared: u64,
+    is_out_of_room: bool,
     frames: u64,
     last_key: Vec<u8>,
     count: u64,
@@ -118,7 +139,33 @@ impl StagedSnapshot {
 impl SnapshotView {
     /// The last entry that is in it.
     pub fn applied(&self) -> Option<Position> {
-        self.applied
+        self.applied.position
+    }
+
+    /// The cluster version in it.
+    pub fn version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    /// Estimates its size without the garbage on this node's disk. Reads all rows, but no large values. Blocks.
+    pub fn size(&self) -> Result<SnapshotSize, StateError> {
+        let mut state_bytes = 0;
+        for row in self.snapshot.range(..) {
+            let (name, stored) = row?;
+            state_bytes += (name.len() + whole_len(&stored)) as u64;
+        }
+        let Some((oldest, events)) = &self.history else { return Ok(SnapshotSize { state_bytes, history_bytes: 0 }) };
+        let last_segment = events.bytes_from(u64::MAX);
+        let history_bytes = events.bytes_from(*oldest) - last_segment;
+        Ok(SnapshotSize { state_bytes: state_bytes + last_segment, history_bytes })
+    }
+
+    /// Leaves out the history, for a receiver that has no room for it. The receiver then serves no earlier revisions.
+    pub fn omit_history(&mut self) -> Result<(), StateError> {
+        if let Some((oldest, _)) = &mut self.history {
+            *oldest = self.snapshot.hide_history(self.applied.clone())?.max(*oldest);
+        }
+        Ok(())
     }
 
     /// The membership in it, as replication encodes it.
@@ -128,6 +175,7 @@ impl SnapshotView {
 
     /// Reads it from the beginning.
     pub fn reader(&self) -> Result<SnapshotReader, StateError> {
+        self.generation.check_not_dropped().map_err(|error| StateError(error.to_string()))?;
         let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
         let history =
             self.history.as_ref().map(|history| start(history).ok_or_else(StateError::damaged_history)).transpose()?;
@@ -249,7 +297,7 @@ impl SnapshotReader {
 }
 
 impl SnapshotWriter {
-    pub(super) fn new(generation: Generation) -> Result<Self, StateError> {
+    pub(super) fn new(generation: Generation, spared: u64) -> Result<Self, StateError> {
         let events = generation.engine()?.events().clone();
         let values = generation.engine()?.values().receive();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
@@ -261,8 +309,8 @@ impl SnapshotWriter {
             events,
             values,
             events_end: None,
-            // The state in use needs that space.
-            spared: RESERVE,
+            spared,
+            is_out_of_room: false,
             frames: 0,
             last_key: Vec::new(),
             count: 0,
@@ -282,6 +330,11 @@ impl SnapshotWriter {
         let result = self.take(frame);
         self.failed = result.is_err();
         result
+    }
+
+    /// Whether a frame was refused because the disk had no room for it.
+    pub fn is_out_of_room(&self) -> bool {
+        self.is_out_of_room
     }
 
     /// Ends the snapshot after its last frame. It is on the disk when this returns.
@@ -307,6 +360,7 @@ impl SnapshotWriter {
         if let Some(free) = free_bytes(&self.dir)
             && free < self.spared.saturating_add(bytes.len() as u64)
         {
+            self.is_out_of_room = true;
             return Err(refused(&format!("there is no room for it: {free} bytes are free on the disk")));
         }
         let number = self.frames;
@@ -395,7 +449,7 @@ impl Drop for SnapshotWriter {
 
 impl fmt::Debug for SnapshotView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SnapshotView({:?})", self.applied)
+        write!(f, "SnapshotView({:?})", self.applied())
     }
 }
 

@@ -341,6 +341,15 @@ impl Contents {
         }
     }
 
+    /// Bytes of the records from the segment with `revision` on, and of the values that they pin.
+    pub(in crate::storage) fn bytes_from(&self, revision: u64) -> u64 {
+        let at = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
+        match self.segments.get(at) {
+            Some(segment) => segment.size_until(self.end, self.pinned),
+            None => self.end - self.written + self.pinned,
+        }
+    }
+
     /// The address after the last record.
     pub(in crate::storage) fn end(&self) -> u64 {
         self.end

@@ -20,8 +20,10 @@ use muster_cluster::world;
 
 use super::engine::Engine;
 use super::key_count::KeyCount;
-use super::rows::APPLIED;
+use super::room::WAITING_FOR_SNAPSHOT;
+use super::rows::{APPLIED, DROPPED};
 use super::{StateError, applied, intact};
+use crate::model::ReadError;
 use crate::storage::corruption::ASK_DOCTOR;
 use crate::storage::log::{create_dir, sync_dir};
 use crate::storage::{OpenError, Position, exists, lock};
@@ -32,6 +34,8 @@ pub(in crate::storage) struct Generation {
     pub(in crate::storage) dir: PathBuf,
     engine: Option<Engine>,
     pub(super) key_count: KeyCount,
+    /// It has the row [`DROPPED`], and no keys.
+    pub(in crate::storage) is_dropped: bool,
     /// Its directory is deleted when it is dropped.
     doomed: AtomicBool,
     /// Held until the engine is closed. The engine itself does not notice another one in its directory.
@@ -99,11 +103,13 @@ impl Generation {
             other => OpenError::damaged(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
         })?;
         engine.open_values()?;
+        let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Damaged(error.0))?.is_some();
         Ok(Self {
             number,
             dir,
             engine: Some(engine),
             key_count: KeyCount::default(),
+            is_dropped,
             doomed: AtomicBool::new(false),
             _lock: lock,
         })
@@ -124,6 +130,11 @@ impl Generation {
 
     pub(in crate::storage) fn engine(&self) -> Result<&Engine, StateError> {
         self.engine.as_ref().ok_or_else(|| StateError("the state is closed".to_owned()))
+    }
+
+    /// Refuses a read of a dropped state, in which every key would seem to be absent.
+    pub(in crate::storage) fn check_not_dropped(&self) -> Result<(), ReadError> {
+        if self.is_dropped { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
     }
 
     /// The error for a row that cannot be parsed.
@@ -227,10 +238,17 @@ fn is_empty(generation: &Generation) -> Result<bool, OpenError> {
 fn remove_others(state_dir: &Path, number: Option<u64>) -> Result<(), OpenError> {
     for (other, dir) in generations(state_dir)? {
         if Some(other) != number {
-            std::fs::remove_dir_all(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
+            remove_engine(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
         }
     }
     Ok(())
+}
+
+/// Deletes the directory of an engine. Some file systems free its space only after an fsync of the parent, and a snapshot
+/// may be waiting for that space.
+fn remove_engine(dir: &Path) -> std::io::Result<()> {
+    std::fs::remove_dir_all(dir)?;
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 /// The engines in a directory.
@@ -249,7 +267,7 @@ impl Drop for Generation {
             // A reader may hold the last reference, and closing and deleting take a while.
             world::detach(move || {
                 drop(engine);
-                if let Err(error) = std::fs::remove_dir_all(&dir) {
+                if let Err(error) = remove_engine(&dir) {
                     log::warn!("{}: cannot remove: {error}; the next start tries again", dir.display());
                 }
             });

@@ -89,6 +89,7 @@ impl State {
     pub fn events(&self, keys: &Keys, from: Bookmark) -> Result<Piece, ReadError> {
         let progress = *self.progress.borrow();
         let generation = self.generation();
+        generation.check_not_dropped()?;
         let history = progress.history.unwrap_or_default();
         let log = generation.engine()?.events();
         // Taken before the records, so that it has the values of all records that can still be read.
@@ -186,7 +187,7 @@ impl State {
             batch.forget_events_before(revision);
             batch.commit()?;
             applier.ahead = false;
-            self.progress.send_replace(publishable(&applier.applied));
+            self.progress.send_replace(publishable(&applier.applied, generation.is_dropped));
         }
         drop(applier);
         // After a crash, the state must not return to a history whose files are gone.

@@ -21,7 +21,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use super::corruption::ASK_DOCTOR;
-use super::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
+use super::snapshot::{SnapshotSize, SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, Format, OpenError, Position};
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
@@ -41,6 +41,7 @@ mod pace;
 mod read;
 mod reader;
 mod record;
+mod room;
 mod rows;
 mod sessions;
 mod times;
@@ -69,7 +70,7 @@ pub use rows::History;
 use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, Applied};
 use sessions::Sessions;
-pub(super) use values::{LiveValues, Search, SequentialReader, Stub, ValueReceiver};
+pub(super) use values::{LiveValues, Search, SequentialReader, Stub, ValueReceiver, whole_len};
 
 /// The state. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -113,6 +114,8 @@ pub struct Progress {
     pub stamp_ms: u64,
     /// The extent of the history; `None` before it has begun.
     pub history: Option<History>,
+    /// The keys were dropped to make room for a snapshot, which has not been installed yet.
+    pub is_dropped: bool,
 }
 
 /// The state cannot be read or written. One line that says what to do.
@@ -189,7 +192,7 @@ impl State {
         let sessions = Sessions::load(&generation).map_err(damaged)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(damaged)?;
         engine.values().allow_formats_of(ClusterVersion::of(&configuration));
-        let progress = publishable(&applied);
+        let progress = publishable(&applied, generation.is_dropped);
         Ok(Self {
             dir: dir.to_owned(),
             format: None,
@@ -319,7 +322,7 @@ impl State {
         let bytes: usize = entries.iter().map(|entry| entry.change.size()).sum();
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.written_beside.fetch_add(history_end(&applier.applied) - before, Ordering::Relaxed);
-        self.progress.send_replace(publishable(&applier.applied));
+        self.progress.send_replace(publishable(&applier.applied, generation.is_dropped));
         Ok(outcomes)
     }
 
@@ -339,7 +342,7 @@ impl State {
         batch.raise_version(ClusterVersion::NEWEST)?;
         items(&mut |item| batch.load(item))?;
         batch.commit()?;
-        self.progress.send_replace(publishable(&applier.applied));
+        self.progress.send_replace(publishable(&applier.applied, generation.is_dropped));
         generation.engine()?.flush().map(drop)
     }
 
@@ -382,11 +385,17 @@ impl State {
         let membership = snapshot.get(MEMBERSHIP)?;
         let events = generation.engine()?.events().contents();
         let history = applier.applied.history.map(|history| (history.oldest_event(), events));
-        Ok(SnapshotView { generation, snapshot, history, applied: applier.applied.position, membership })
+        let applied = applier.applied.clone();
+        Ok(SnapshotView { generation, snapshot, history, applied, membership, version: self.version() })
     }
 
     /// Starts to receive a snapshot beside the state. Dropping the writer discards it. Blocks shortly.
     pub fn receive_snapshot(&self) -> Result<SnapshotWriter, StateError> {
+        SnapshotWriter::new(self.stage()?, SnapshotSize::reserve(self.is_dropped()))
+    }
+
+    /// Creates an empty engine beside the current one.
+    fn stage(&self) -> Result<Generation, StateError> {
         let _staging = self.staging.lock();
         let number = {
             let used = self.generation().number;
@@ -394,16 +403,17 @@ impl State {
                 .map(|entries| entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok()).max());
             staged.ok().flatten().unwrap_or(used).max(used) + 1
         };
-        let generation =
-            Generation::stage(&self.dir, number, self.cache_bytes).map_err(|error| StateError(error.to_string()))?;
-        SnapshotWriter::new(generation)
+        Ok(Generation::stage(&self.dir, number, self.cache_bytes)?)
     }
 
     /// Replaces the state by a received one. Reads in progress finish on the old one. Blocks.
     pub fn install(&self, staged: StagedSnapshot) -> Result<(), StateError> {
-        let mut applier = self.applier()?;
-        let generation = staged.generation;
+        self.replace_generation(&mut *self.applier()?, staged.generation)
+    }
+
+    fn replace_generation(&self, applier: &mut ApplierState, generation: Generation) -> Result<(), StateError> {
         let applied = applied(&generation)?;
+        let progress = publishable(&applied, generation.is_dropped);
         let sessions = Sessions::load(&generation)?;
         let cluster = ClusterRows::latest(&generation)?;
         let lessor = read::lessor(&generation)?;
@@ -435,7 +445,7 @@ impl State {
         drop(old);
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(&self.dir).map_err(|error| StateError(error.to_string()))?;
-        self.progress.send_replace(publishable(&applied));
+        self.progress.send_replace(progress);
         self.session_count.store(sessions.count(), Ordering::Relaxed);
         *applier = ApplierState::new(applied, sessions);
         self.publish(cluster);
@@ -569,11 +579,12 @@ impl Drop for State {
     }
 }
 
-fn publishable(applied: &Applied) -> Progress {
+fn publishable(applied: &Applied, is_dropped: bool) -> Progress {
     Progress {
         applied: applied.position,
         revision: applied.revision,
         stamp_ms: applied.stamp_ms,
         history: applied.history,
+        is_dropped,
     }
 }

@@ -114,6 +114,7 @@ pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
     pub(super) fn new(generation: Arc<Generation>, hold: Hold) -> Result<Self, ReadError> {
+        generation.check_not_dropped()?;
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied(&generation, snapshot.get(APPLIED)?)?;
         // Only the history can hide the part of a write that is applied.

@@ -29,6 +29,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::StateError;
 use super::values::{Stub, whole_len};
 use crate::model::lessor::Timer;
 use crate::model::{Keys, LeaseId, Rejection, Versioned};
@@ -53,6 +54,8 @@ pub(super) const CLUSTER_VERSION: &[u8] = b"cversion";
 pub(super) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
 pub(super) const USERS: &[u8] = b"musers";
+/// This row exists only in a state whose keys were dropped to make room for a snapshot.
+pub(super) const DROPPED: &[u8] = b"mdropped";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 
@@ -147,6 +150,11 @@ pub(super) struct Part {
     pub(super) existed: Vec<u64>,
     /// Keys that the present revision has changed.
     pub(super) events: u64,
+}
+
+/// Encodes the row with the applied position.
+pub(super) fn encode_applied(applied: &Applied) -> Result<Bytes, StateError> {
+    postcard::to_stdvec(applied).map(Bytes::from).map_err(|error| StateError(error.to_string()))
 }
 
 /// Parses the row with the applied position.

@@ -126,6 +126,8 @@ impl<'a> Applier<'a> {
                 self.set(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
+            // Entries that were committed before the drop may still arrive. The awaited snapshot has their effects.
+            StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { stamp_ms, writes } => self.apply_writes(*stamp_ms, writes)?,
         };
         self.progress.applied.position = Some(entry.position);

@@ -9,6 +9,7 @@ use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
 use crate::storage::state::StateError;
+use crate::storage::state::rows::{APPLIED, Applied, encode_applied};
 use crate::storage::state::values::{self, Values};
 use crate::storage::state::view::{Range, View, ViewRows};
 
@@ -24,6 +25,17 @@ pub(in crate::storage) struct Snapshot {
 impl Snapshot {
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         self.view.get(row).map_err(|error| self.shared.read_error(&error))
+    }
+
+    /// Makes this snapshot, but not the engine, have a history that begins after the `applied` revision. Returns the first
+    /// revision of that history.
+    pub(in crate::storage) fn hide_history(&mut self, mut applied: Applied) -> Result<u64, StateError> {
+        let next_revision = applied.revision + 1;
+        if let Some(history) = &mut applied.history {
+            history.complete_from = history.complete_from.max(next_revision);
+        }
+        self.view.memtable.insert(APPLIED, Some(encode_applied(&applied)?));
+        Ok(next_revision)
     }
 
     /// The address after its last value in the value log.

@@ -33,7 +33,11 @@ fn flip(path: &Path, offset: usize) {
 }
 
 fn send_snapshot(from: &State, to: &State) -> Result<(), StateError> {
-    let mut reader = from.view()?.reader()?;
+    send_view(&from.view()?, to)
+}
+
+pub(super) fn send_view(view: &SnapshotView, to: &State) -> Result<(), StateError> {
+    let mut reader = view.reader()?;
     let mut writer = to.receive_snapshot()?;
     while let Some(frame) = reader.next_frame()? {
         writer.write_frame(&frame)?;

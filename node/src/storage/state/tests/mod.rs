@@ -17,6 +17,7 @@ mod history;
 mod model;
 mod random;
 mod reads;
+mod room;
 mod starts;
 mod values;
 mod writes;

@@ -12,7 +12,7 @@ use crate::storage::disk_reads::DiskReads;
 const KEYS: u64 = 100;
 const SIZE: usize = 1_000;
 
-fn write(state: &State, write: impl Into<Write>) -> Outcome {
+pub(super) fn write(state: &State, write: impl Into<Write>) -> Outcome {
     apply(state, state.applied().unwrap().index + 1, 0, write.into())
 }
 
