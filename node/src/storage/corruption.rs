@@ -123,10 +123,11 @@ impl CorruptionMarks {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
-        for mark in &marks {
-            log::error!("{} was found corrupt before this start: {}", dir.join(&mark.file).display(), mark.reason);
+        let this = Self { dir: dir.to_owned(), marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)) };
+        for (path, reason) in this.files() {
+            log::error!("{} was found corrupt before this start: {reason}", path.display());
         }
-        Ok(Self { dir: dir.to_owned(), marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)) })
+        Ok(this)
     }
 
     /// Marks a file, and returns the error for the read that failed. Blocks if the mark is new.

@@ -67,7 +67,7 @@ async fn a_lone_node_with_a_corrupt_value_says_so_and_stays_ready() {
     }
 }
 
-/// What happens to a file of a running node.
+/// What happens to a file.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Deleted,
@@ -108,7 +108,10 @@ async fn a_read_marks_a_corrupt_file_and_the_mark_survives_a_restart() {
     ] {
         // A restart flushes the state and empties the caches.
         cluster.nodes[victim].stop().await;
-        cluster.nodes[victim].start().await;
+        // A start counts the keys, which brings the blocks of a small table into the cache. So bits flip before it.
+        if !matches!(fault, Fault::FlippedBit) {
+            cluster.nodes[victim].start().await;
+        }
         let state = cluster.nodes[victim].dir().join("state");
         let engine = std::fs::read_to_string(state.join("current")).unwrap();
         let files = parts(&state.join(engine.trim()).join(kind));
@@ -119,7 +122,10 @@ async fn a_read_marks_a_corrupt_file_and_the_mark_survives_a_restart() {
         match fault {
             Fault::Deleted => std::fs::remove_file(&file).unwrap(),
             Fault::Truncated => std::fs::write(&file, &intact[..intact.len() / 2]).unwrap(),
-            Fault::FlippedBit => std::fs::write(&file, flipped).unwrap(),
+            Fault::FlippedBit => {
+                std::fs::write(&file, flipped).unwrap();
+                cluster.nodes[victim].start().await;
+            }
         }
         let name = file.display();
         eventually(&format!("{name} is marked ({fault:?})"), 2 * SOON, async || {
