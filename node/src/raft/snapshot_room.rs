@@ -68,7 +68,7 @@ struct Room {
     available: u64,
     /// Bytes that it could take after the state was dropped; `None`: the state is dropped already.
     available_without_state: Option<u64>,
-    has_dropped_history: bool,
+    can_drop_history: bool,
     /// Bytes by which a snapshot is expected to exceed its offer.
     margin: u64,
 }
@@ -78,7 +78,7 @@ fn next_step(size: SnapshotSize, room: Room) -> Step {
     if with_margin.saturating_add(size.history_bytes) <= room.available {
         return Step::Accept;
     }
-    if !room.has_dropped_history {
+    if room.can_drop_history {
         return Step::DropHistory;
     }
     match room.available_without_state {
@@ -149,12 +149,12 @@ impl SnapshotRoom {
     pub(super) async fn handle_overflow(&self, last: Option<Position>, received: u64, was_offered: bool) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
         // The partial snapshot is deleted in the background, so the measurement may or may not include its space.
-        let (_, free_bytes) = self.measure(&mut attempts).await;
+        let (room, free_bytes) = self.measure(&mut attempts).await;
         self.note_shortage(last, received, free_bytes);
         if was_offered {
             attempts.margin += (received / 4).max(MIN_MARGIN);
         }
-        if !attempts.has_dropped_history {
+        if room.can_drop_history {
             self.drop_history(&mut attempts).await;
         }
     }
@@ -170,10 +170,13 @@ impl SnapshotRoom {
         let free = spawn_blocking(move || storage.free_bytes()).await.ok().flatten().unwrap_or(u64::MAX);
         let is_dropped = state.is_dropped();
         let without_state = free.saturating_add(state.bytes() + state.history_bytes());
+        // Dropping the history begins with a flush, and a flush that finds no space stops the LSM tree.
+        let can_flush = self.view.disk.borrow().space != DiskSpace::Critical;
+        let has_history = state.applied().is_some() && !is_dropped && !attempts.has_dropped_history;
         let room = Room {
             available: free.saturating_sub(SnapshotSize::reserve(is_dropped)),
             available_without_state: (!is_dropped).then(|| without_state.saturating_sub(SnapshotSize::reserve(true))),
-            has_dropped_history: attempts.has_dropped_history || is_dropped,
+            can_drop_history: has_history && can_flush,
             margin: attempts.margin,
         };
         (room, free)
@@ -194,10 +197,6 @@ impl SnapshotRoom {
     async fn drop_history(&self, attempts: &mut Attempts) {
         attempts.has_dropped_history = true;
         let disk = *self.view.disk.borrow();
-        // Both steps begin with a flush, and a flush that finds no space stops the LSM tree.
-        if disk.space == DiskSpace::Critical || self.storage.state().applied().is_none() {
-            return;
-        }
         log::warn!("dropping this node's history and its applied log entries to make room for a snapshot");
         if let Err(error) = self.purge_log().await {
             log::warn!("cannot purge the log: {error}");
@@ -256,7 +255,7 @@ mod tests {
             (150, None, true, 0, Step::Accept),
             (99, None, true, 0, Step::Wait),
         ] {
-            let room = Room { available, available_without_state, has_dropped_history, margin };
+            let room = Room { available, available_without_state, can_drop_history: !has_dropped_history, margin };
             assert_eq!(next_step(size, room), expected, "{room:?}");
         }
     }

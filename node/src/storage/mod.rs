@@ -402,6 +402,8 @@ impl Storage {
 
     /// Measures the free space now; `None` if the system does not report it. Blocks.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
+        // Some file systems free the space of deleted files only with this. After an error, the result is merely too low.
+        let _: Result<_, _> = self.state.sync_directories();
         log::free_bytes(&self.dir)
     }
 

@@ -239,7 +239,7 @@ async fn a_follower_drops_its_history_to_make_room_for_a_snapshot() {
 async fn a_follower_drops_its_state_for_a_snapshot_only_beside_a_healthy_quorum() {
     let (disk, mut cluster, leader, follower) = follower_behind(100 * MB as u64).await;
     let other = 1 - leader;
-    // At this level the follower cannot even drop its history, and the snapshot fits only in place of all its data.
+    // The snapshot now fits only in place of all the follower's data.
     disk.fill(20 * MB as u64);
     cluster.nodes[other].process.pause();
     cluster.nodes[follower].process.resume();
@@ -247,7 +247,7 @@ async fn a_follower_drops_its_state_for_a_snapshot_only_beside_a_healthy_quorum(
     assert_eq!(cluster.http.get(cluster.nodes[follower].url("/kv/large/0")).ok().await.body.len(), MB);
     cluster.nodes[other].process.resume();
 
-    // A crash right after the drop, and a restart while there is nobody to send a snapshot.
+    // A crash right after the drop, and a restart while no leader can send a snapshot.
     let key = cluster.nodes[follower].url("/kv/large/0");
     eventually("the follower has dropped its state", 6 * SOON, async || {
         cluster.http.get(&key).send().await.ok().filter(|read| read.text().contains("has dropped its outdated data"))

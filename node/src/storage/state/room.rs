@@ -34,6 +34,10 @@ impl State {
         if self.is_dropped() { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
     }
 
+    pub(in crate::storage) fn sync_directories(&self) -> Result<(), StateError> {
+        self.generation().sync_names()
+    }
+
     /// Deletes this node's history, except for its last segment, and collects the garbage of the value log. Blocks.
     pub fn drop_history(&self, disk: DiskState) -> Result<(), StateError> {
         let mut applier = self.applier()?;
@@ -51,8 +55,7 @@ impl State {
         engine.flush()?;
         engine.events().retire(next_revision);
         // The collector tolerates the least garbage on a full disk.
-        engine.collect_values(DiskState { space: DiskSpace::Low, ..disk })?;
-        generation.sync_names()
+        engine.collect_values(DiskState { space: DiskSpace::Low, ..disk })
     }
 
     /// Drops the keys, the leases and the history, unless the state has reached the position of the `snapshot` that needs
