@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::legacy::LegacyMark;
 use super::session::WriteId;
 use super::users::UserChange;
-use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, Txn};
+use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
 /// One command as it stands in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +151,14 @@ impl From<ClusterOperation> for Write {
 }
 
 impl Command {
+    /// The stored data that applying it reads, see [`Operation::stored_reads`].
+    pub fn stored_reads(&self) -> StoredReads<'_> {
+        match self {
+            Self::Kv(operation) => operation.stored_reads(),
+            Self::Cluster(_) => StoredReads::default(),
+        }
+    }
+
     /// Bytes of the texts and values in it.
     pub fn size(&self) -> usize {
         match self {

@@ -27,7 +27,9 @@ pub use event::{Cursor, Event};
 pub use idempotency::Remembered;
 pub use keys::Keys;
 pub use muster_api::lease::LeaseId;
-pub use operation::{Condition, Idempotency, Lifetime, Operation, Outcome, Put, Rejection, Written};
+pub use operation::{
+    Condition, Idempotency, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, StoredReads, Written,
+};
 pub use reading::{Freshness, Page, PageQuery, Reading, Versioned};
 pub use transaction::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
 pub use version::ClusterVersion;

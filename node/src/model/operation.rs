@@ -9,6 +9,56 @@ use serde::{Deserialize, Serialize};
 use super::users::UserError;
 use super::{AccessError, Keys, LeaseId, Step, Txn};
 
+/// 16 MiB: applying a write may read this much of stored values, and as much of ranges. All other writes wait meanwhile,
+/// on every replica. A copy of this size fits into the disk's reserve.
+pub const MAX_STORED_BYTES: usize = 16 << 20;
+
+/// The stored data that an operation reads when it is applied, in any branch. The operation's size does not bound it.
+#[derive(Debug, Default)]
+pub struct StoredReads<'a> {
+    /// The keys whose values a put keeps. Each replica writes these values again.
+    pub copied: Vec<&'a Bytes>,
+    /// The keys whose values a condition compares with `<` or `>`.
+    pub compared: Vec<&'a Bytes>,
+    /// The ranges and prefixes of conditions.
+    pub ranges: Vec<&'a Keys>,
+}
+
+impl<'a> StoredReads<'a> {
+    /// Whether the operation reads no such data.
+    pub fn is_empty(&self) -> bool {
+        self.copied.is_empty() && self.compared.is_empty() && self.ranges.is_empty()
+    }
+
+    /// The keys whose values count against [`MAX_STORED_BYTES`].
+    pub fn values(&self) -> impl Iterator<Item = &'a Bytes> {
+        self.copied.iter().chain(&self.compared).copied()
+    }
+
+    fn add_put(&mut self, put: &'a Put) {
+        if put.value.is_none() {
+            self.copied.push(&put.key);
+        }
+    }
+
+    fn add_txn(&mut self, txn: &'a Txn) {
+        for compare in &txn.compares {
+            match &compare.keys {
+                Keys::One(key) if compare.orders_values() => self.compared.push(key),
+                Keys::One(_) => {}
+                range => self.ranges.push(range),
+            }
+        }
+        for step in txn.then.iter().chain(&txn.otherwise) {
+            match step {
+                Step::Put(put) => self.add_put(put),
+                Step::Txn(nested) => self.add_txn(nested),
+                Step::Delete(_) | Step::Read(_) => {}
+            }
+        }
+    }
+}
+
 /// A user's write. It takes one revision if it changes any key, and none otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
@@ -98,18 +148,23 @@ impl Operation {
         }
     }
 
+    /// The stored data that applying it reads, apart from the keys that it deletes.
+    pub fn stored_reads(&self) -> StoredReads<'_> {
+        let mut reads = StoredReads::default();
+        match self {
+            Self::Put(put, _) => reads.add_put(put),
+            Self::Txn(txn) => reads.add_txn(txn),
+            Self::Delete(..) | Self::DeletePrefix(_) | Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => {}
+        }
+        reads
+    }
+
     /// Whether applying it may take much longer than its size suggests.
     pub fn may_take_long(&self) -> bool {
-        let many = |keys: &Keys| !matches!(keys, Keys::One(_));
-        let is_long = |step: &Step| match step {
-            Step::Txn(_) => true,
-            Step::Delete(keys) => many(keys),
-            Step::Put(put) => put.value.is_none(),
-            Step::Read(_) => false,
-        };
+        let deletes_a_range = |step: &Step| matches!(step, Step::Delete(keys) if !matches!(keys, Keys::One(_)));
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
-            Self::Txn(txn) => txn.compares.iter().any(|compare| many(&compare.keys)) || txn.any(&is_long),
+            Self::Txn(txn) => txn.any(&deletes_a_range) || !self.stored_reads().is_empty(),
             // The old value may be large, and is written again.
             Self::Put(put, _) => put.value.is_none(),
             Self::Delete(..) | Self::Grant { .. } => false,
@@ -231,8 +286,11 @@ pub enum Rejection {
         /// The revision of the store.
         latest: u64,
     },
-    /// The conditions of a transaction would hold up other writes for too long.
-    #[error("the conditions of a transaction that writes may cover 16 MiB of keys and values; use longer prefixes")]
+    /// The write would read more than [`MAX_STORED_BYTES`].
+    #[error(
+        "a transaction that writes may cover 16 MiB of stored data with conditions on ranges, and 16 MiB with \
+         `ignore_value` and with < or > on values; split it, or use longer prefixes"
+    )]
     TooManyKeys,
     /// The lease was made for the TTL of one key.
     #[error("the lease {0} belongs to a key with a TTL; grant a lease for keys that end together")]

@@ -17,6 +17,7 @@ mod absences;
 mod campaign;
 mod check_quorum;
 mod compaction;
+mod costly_writes;
 mod death;
 mod engine;
 mod eviction;
@@ -245,7 +246,7 @@ impl Replication {
         };
         let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
         let progress = storage.state().progress();
-        let proposer = Proposer::start(view.clone(), calls.clone(), progress.clone());
+        let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {
             view: view.clone(),
             calls: calls.clone(),

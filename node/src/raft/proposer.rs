@@ -8,6 +8,8 @@
 //! or a slow disk, further batches follow without a turn. Batches may overtake each other on their way to the log. That
 //! is safe, because all their writes are concurrent, and because stamps and sessions tolerate any order.
 //!
+//! A [costly write](super::costly_writes) is never batched, so that its refusal affects no other write.
+//!
 //! A write has an outcome only after this node has applied it. So every local read sees the writes that this node has
 //! acknowledged, and no reader waits for that.
 
@@ -25,13 +27,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, onesho
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
+use super::costly_writes::{Admission, CostlyWrites, is_costly};
 use super::stamps::Stamps;
 use super::types::Batch;
 use super::view::ClusterView;
 use super::wire::{Answer, Call, Calls, Commit, Refusal};
 use crate::memory;
-use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Write};
+use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Rejection, Write};
 use crate::peers::rpc::RpcError;
+use crate::storage::Storage;
 use crate::storage::state::Progress;
 
 /// Requests that wait for a batch. Further ones are refused as overloaded.
@@ -86,16 +90,23 @@ struct Context {
     view: Arc<ClusterView>,
     calls: Calls,
     progress: watch::Receiver<Progress>,
+    costly_writes: CostlyWrites,
     stamps: Mutex<Stamps>,
     /// The term and the second of the last time of day that this node has committed.
     noted_time: Mutex<(u64, u64)>,
 }
 
 impl Proposer {
-    pub(super) fn start(view: Arc<ClusterView>, calls: Calls, progress: watch::Receiver<Progress>) -> Self {
+    pub(super) fn start(view: Arc<ClusterView>, calls: Calls, storage: Arc<Storage>) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE);
-        let context =
-            Arc::new(Context { view, calls, progress, stamps: Mutex::default(), noted_time: Mutex::default() });
+        let context = Arc::new(Context {
+            view,
+            calls,
+            progress: storage.state().progress(),
+            costly_writes: CostlyWrites::new(storage),
+            stamps: Mutex::default(),
+            noted_time: Mutex::default(),
+        });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
         tokio::spawn(run(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
@@ -119,6 +130,77 @@ impl Proposer {
     }
 
     async fn try_until(&self, writes: Vec<Write>, forwarded: bool, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
+        if writes.iter().any(|write| is_costly(&write.command)) {
+            // The box keeps the future of each request small.
+            return Box::pin(self.try_separately(writes, forwarded, deadline)).await;
+        }
+        self.try_batched(writes, forwarded, deadline).await
+    }
+
+    /// Proposes the ordinary writes together, and then each costly write by itself. Only followers of release 3.8 forward
+    /// a costly write together with others.
+    async fn try_separately(
+        &self,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        let mut ordinary = Vec::new();
+        let mut costly = Vec::new();
+        for (position, write) in writes.into_iter().enumerate() {
+            if is_costly(&write.command) {
+                costly.push((position, write));
+            } else {
+                ordinary.push(write);
+            }
+        }
+        let mut outcomes = Vec::new();
+        if !ordinary.is_empty() {
+            outcomes = self.try_batched(ordinary, forwarded, deadline).await?;
+        }
+        for (position, write) in costly {
+            match self.try_costly(write, forwarded, deadline).await {
+                Ok(outcome) => outcomes.insert(position.min(outcomes.len()), outcome),
+                Err(refusal) if outcomes.is_empty() => return Err(refusal),
+                // Other refusals mean that nothing was applied. The follower's retries get the first outcomes.
+                Err(_) => return Err(Refusal::Unknown),
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn try_costly(&self, write: Write, forwarded: bool, deadline: Instant) -> Result<Outcome, Refusal> {
+        let leader = self.context.view.leadership.borrow().leader;
+        let is_leader = leader == Some(self.context.view.me());
+        if leader.is_none() || (forwarded && !is_leader) {
+            return Err(Refusal::NotLeader(leader));
+        }
+        let admission = timeout_at(deadline, self.context.costly_writes.admit(&write.command, is_leader)).await;
+        let permit = match admission {
+            Ok(Ok(Admission::Granted(permit))) => permit,
+            Ok(Ok(Admission::TooManyValues)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
+            Ok(Ok(Admission::NoRoom)) => return Err(Refusal::DiskFull),
+            Ok(Err(error)) => {
+                log::warn!("a write was refused, because its cost could not be measured: {error}");
+                return Err(Refusal::Overloaded);
+            }
+            Err(_) => return Err(Refusal::Overloaded),
+        };
+        // The task keeps the permit until the write is applied, even if the client disconnects.
+        let context = self.context.clone();
+        let submitted = tokio::spawn(async move { submit(&context, leader, vec![write], permit, None).await });
+        match timeout_at(deadline, submitted).await {
+            Ok(Ok(outcomes)) => outcomes?.pop().ok_or(Refusal::Unknown),
+            Ok(Err(_)) | Err(_) => Err(Refusal::Unknown),
+        }
+    }
+
+    async fn try_batched(
+        &self,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
         let leader = self.context.view.leadership.borrow().leader;
         // A follower uses the queue. Its task runs beside the engine, which saves two changes of thread.
         let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
@@ -404,7 +486,7 @@ mod tests {
     use super::super::testing::{DEADLINE, found, id};
     use super::*;
     use crate::flags::MAX_VALUE;
-    use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put};
+    use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put, Step, Txn};
     use crate::peers::frame;
 
     /// The longest write that a client may send with a value of this length.
@@ -510,5 +592,33 @@ mod tests {
         assert!(batch.len() == BATCH_WRITES + 1 && behind.is_some(), "this is the longest batch");
         let writes = batch.into_iter().flat_map(|job| job.writes).collect();
         frame::put(&mut BytesMut::new(), 1, &Batch::new(u64::MAX, writes)).unwrap();
+    }
+
+    /// A transaction that keeps the values of these keys.
+    fn keep(keys: std::ops::Range<u8>) -> Write {
+        let then = keys.map(|key| Step::Put(Put { value: None, ..Put::new(vec![key], "") })).collect();
+        Operation::Txn(Txn { then, ..Txn::default() }.into()).into()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_forwarded_batch_loses_only_the_write_that_copies_too_much() {
+        let node = found([], Duration::from_millis(500)).await;
+        for key in 0..17 {
+            let put = Operation::from(Put::new(vec![key], vec![key; 1 << 20])).into();
+            node.proposer.propose(vec![put], Instant::now() + DEADLINE).await.unwrap();
+        }
+        let applied = || node.proposer.context.progress.borrow().applied;
+        let before = applied();
+        let rejected = node.proposer.propose_forwarded(vec![keep(0..17)]).await.unwrap();
+        assert_eq!(rejected, [Outcome::Rejected(Rejection::TooManyKeys)]);
+        assert_eq!(applied(), before, "the write has reached the log");
+
+        let delete = Operation::Delete("absent".into(), Condition::Always).into();
+        let outcomes = node.proposer.propose_forwarded(vec![keep(0..17), delete, keep(0..16)]).await.unwrap();
+        assert!(
+            matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Deleted { .. }, Outcome::Txn { .. }]),
+            "{outcomes:?}"
+        );
+        node.shutdown().await;
     }
 }

@@ -166,7 +166,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
                 let entry = to_state(entry)?;
-                bytes += entry.change.size();
+                // A short entry may copy large values, so the free space is checked again before the next entry.
+                bytes += if copies_values(&entry.change) { TOGETHER_BYTES } else { entry.change.size() };
                 together.push(entry);
                 responders.push(responder);
             }
@@ -178,6 +179,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             let applied = self.apply_together(&together, bytes, responders);
             self.held_back(applied).await?;
+            // The periodic measurement is too slow for a follower that catches up.
+            if let Some(disk) = &self.disk
+                && bytes >= TOGETHER_BYTES
+            {
+                in_place(|| disk.log.measure_disk());
+            }
         }
     }
 
@@ -239,6 +246,12 @@ fn is_long(change: &StateChange) -> bool {
         Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
     };
     matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(may_take_long))
+}
+
+/// Whether a change writes stored values again.
+fn copies_values(change: &StateChange) -> bool {
+    let StateChange::Writes { writes, .. } = change else { return false };
+    writes.iter().any(|write| !write.command.stored_reads().copied.is_empty())
 }
 
 /// Runs a call that waits for the disk on a blocking thread.

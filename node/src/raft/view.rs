@@ -455,7 +455,9 @@ impl ClusterView {
     pub fn why_disk_full(&self) -> String {
         let disk = *self.disk.borrow();
         if !disk.is_full() {
-            return "the disks of the leader or of a majority are full (`muster status` shows them)".to_owned();
+            return "the disks of the leader or of a majority are full, or lack the room for a write of this size \
+                    (`muster status` shows them)"
+                .to_owned();
         }
         format!("the disk is full: {} MiB are free, {} MiB are needed", disk.free_bytes >> 20, disk.needed_bytes >> 20)
     }

@@ -26,6 +26,9 @@ use tokio::sync::watch;
 /// A disk that has not answered for 1 s hangs: a sync on a busy disk takes far less.
 pub(super) const STALLED: Duration = Duration::from_secs(1);
 
+/// 16 MiB: writes that are in flight when the disk becomes full may use a quarter of the reserve. Deletes need half of it.
+pub(crate) const IN_FLIGHT_BYTES: u64 = 16 << 20;
+
 /// A level of free space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
@@ -62,6 +65,12 @@ impl DiskState {
     /// Bytes that can be written before the disk is full.
     pub fn spare_bytes(&self) -> u64 {
         self.free_bytes.saturating_sub(self.needed_bytes)
+    }
+
+    /// Whether new values of this many bytes leave enough of the reserve for deletes.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        // A disk that is not full has 0 free bytes only if the system does not report them.
+        !self.is_full() && (self.free_bytes == 0 || bytes <= self.spare_bytes().saturating_add(IN_FLIGHT_BYTES))
     }
 
     /// How long the disk has not answered, if it hangs.

@@ -4,10 +4,13 @@
 use std::os::unix::fs::symlink;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::figures::figure;
-use muster_e2e::{Cluster, Plan, eventually};
+use muster_e2e::{Cluster, Plan, etcd, eventually};
+use muster_etcd_wire::messages::{Done, PutRequest, TxnRequest};
+use muster_etcd_wire::{Code, Method, Status};
 
 const MB: usize = 1_000_000;
 
@@ -16,9 +19,13 @@ const SMALLEST: u64 = 256 * MB as u64;
 
 /// A node that founds a cluster by itself, on an empty disk of this size.
 async fn alone(size: u64) -> (Disk, Cluster) {
+    alone_with(size, &[]).await
+}
+
+async fn alone_with(size: u64, args: &[&str]) -> (Disk, Cluster) {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     disk.fill(size);
-    let mut cluster = Plan::new(1).lay();
+    let mut cluster = Plan::new(1).args(args).lay();
     symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
     cluster.registry.start().await;
     cluster.nodes[0].start().await;
@@ -168,6 +175,88 @@ async fn write_and_delete(space: &str, folder: &str) {
     })
     .await;
     figure("bytes of tables and values after 60 MB were deleted", &left.to_string());
+}
+
+/// A transaction of a few KB that makes each replica write the values of the keys `0..count` again.
+fn keep_values(count: u64) -> TxnRequest {
+    let keep = |key: u64| PutRequest { key: key.to_string().into(), ignore_value: true, ..Default::default() }.into();
+    TxnRequest { success: (0..count).map(keep).collect(), ..Default::default() }
+}
+
+/// Checks that deletes work, and that no node has used so much of its reserve that it stopped applying entries.
+async fn assert_deletes_work(cluster: &Cluster, key: &str) {
+    eventually("a delete is applied", SOON, async || (delete(cluster, key).await == 200).then_some(())).await;
+    for node in &cluster.nodes {
+        assert!(!node.process.has_logged("nothing is applied"), "{}", node.process.run_log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn short_transactions_that_copy_values_leave_room_for_deletes() {
+    let disks: Vec<Disk> = (0..3).map(|_| Disk::mount().expect("this test needs root and /dev/fuse")).collect();
+    let mut cluster = Plan::new(3).lay();
+    for (disk, node) in disks.iter().zip(&cluster.nodes) {
+        disk.fill(256 << 20);
+        symlink(disk.path(), node.dir()).unwrap();
+    }
+    cluster.registry.start().await;
+    cluster.start_all().await;
+    for number in 0..128 {
+        eventually("the value is written", SOON, async || {
+            matches!(put(&cluster, &format!("kv/{number}"), number).await.0, 200 | 201).then_some(())
+        })
+        .await;
+    }
+    let mut clients = Vec::new();
+    for node in 0..3 {
+        let client = etcd::connect(cluster.endpoint(node)).await.unwrap();
+        let refusal = client.call::<Done>(Method::Txn, &keep_values(128)).await.unwrap_err();
+        assert!(refusal.code == Code::FailedPrecondition && refusal.message.contains("ignore_value"), "{refusal}");
+        clients.push(client);
+    }
+
+    // Each of these transactions is within the limit, and together they would copy 768 MB.
+    let txn = keep_values(16);
+    let results = join_all(clients.iter().cycle().take(48).map(|client| client.call::<Done>(Method::Txn, &txn))).await;
+    assert!(results.iter().any(Result::is_ok) && results.contains(&Err(Status::NO_SPACE)), "{results:?}");
+    assert_deletes_work(&cluster, "kv/0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn the_largest_values_leave_room_for_deletes() {
+    let (disk, mut cluster) = alone_with(SMALLEST, &["--max-value-size", "16MiB"]).await;
+    cluster.usable().await;
+    disk.fill(90 << 20);
+    let large = |key: u8| cluster.http.put(cluster.nodes[0].url(&format!("/kv/{key}")), vec![key; 16 << 20]);
+    for response in join_all((0..3).map(|key| large(key).within(SOON).send())).await {
+        assert_eq!(response.unwrap().status, 507);
+    }
+    assert_deletes_work(&cluster, "kv/0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn short_writes_beside_large_siblings_leave_room_for_deletes() {
+    let (disk, mut cluster) = alone_with(1 << 30, &["--max-value-size", "8MiB"]).await;
+    cluster.usable().await;
+    let add_sibling = |key: u8, length: usize| {
+        let call = cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}")), vec![key; length]);
+        call.header("Muster-Context", "none").within(SOON)
+    };
+    for key in 0..16 {
+        add_sibling(key, 7 * MB).ok().await;
+    }
+    eventually("the disk is almost full", SOON, async || {
+        let before = cluster.status(0).await.disk;
+        disk.fill(72 << 20);
+        (!before.full && before.free_bytes <= 72 << 20).then_some(())
+    })
+    .await;
+    // Each write of one byte stores 7 MB again, in the log and in the engine.
+    join_all((0..16).map(|key| add_sibling(key, 1).send())).await;
+    assert_deletes_work(&cluster, "d/0").await;
 }
 
 /// Overwrites `keys` values of 1 MB through a node, and retries while the disks are full.

@@ -12,7 +12,7 @@ use muster_etcd_wire::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, PutRequest, TxnRequest, TxnResponse,
 };
-use muster_etcd_wire::{Client, Method};
+use muster_etcd_wire::{Client, Code, Method};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -149,12 +149,26 @@ impl Leases {
     }
 
     async fn attach(&mut self, keys: &[Bytes], lease: i64) -> Result<(), Failure> {
-        let put = |key: &Bytes| PutRequest { key: key.clone(), lease, ignore_value: true, ..Default::default() }.into();
         for keys in keys.chunks(MAX_OPERATIONS) {
-            let request = TxnRequest { success: keys.iter().map(put).collect(), ..Default::default() };
-            self.muster.call::<TxnResponse>(Method::Txn, &request).await?;
+            self.muster.attempt(async |client| set_lease(client, keys, lease).await).await?;
         }
         Ok(())
+    }
+}
+
+/// Sets the lease of some keys, and keeps their values.
+async fn set_lease(client: &Client, keys: &[Bytes], lease: i64) -> Result<(), muster_etcd_wire::Status> {
+    let put = |key: &Bytes| PutRequest { key: key.clone(), lease, ignore_value: true, ..Default::default() };
+    let request = TxnRequest { success: keys.iter().map(|key| put(key).into()).collect(), ..Default::default() };
+    match client.call::<TxnResponse>(Method::Txn, &request).await {
+        // The values are too large for one transaction.
+        Err(error) if error.code == Code::FailedPrecondition => {
+            for key in keys {
+                client.call::<Done>(Method::Put, &put(key)).await?;
+            }
+            Ok(())
+        }
+        response => response.map(drop),
     }
 }
 

@@ -130,6 +130,21 @@ impl Compare {
         matches!(self.field, Field::Value(_))
     }
 
+    /// Whether it compares values with `<` or `>`. It then has to read a value of any length.
+    pub fn orders_values(&self) -> bool {
+        self.needs_value() && matches!(self.relation, Relation::Less | Relation::Greater)
+    }
+
+    /// Whether it holds for a key with a value of this length; `None`: the length does not decide it.
+    pub fn holds_by_length(&self, length: usize) -> Option<bool> {
+        match &self.field {
+            Field::Value(given) if given.len() != length && !self.orders_values() => {
+                Some(self.relation == Relation::NotEqual)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether it holds for one key; `None`: for an absent key.
     pub fn holds(&self, found: Option<&Versioned>) -> bool {
         let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::{Keyspace, STOPPING};
 use crate::model::users::UserChange;
 use crate::model::{
-    Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, RetryMark,
-    Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
+    Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
+    RetryMark, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
 use crate::storage::disk_reads::in_time;
@@ -185,8 +185,16 @@ impl Keyspace {
             let leader = leadership.borrow_and_update().leader;
             let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
-                // Replicas do not remember this refusal, so an earlier attempt may still be applied.
-                Ok(outcomes) if uncertain && outcomes == [Outcome::UnknownSession] => return Err(WriteError::Unknown),
+                // Replicas may not remember these refusals, so an earlier attempt may still be applied.
+                Ok(outcomes)
+                    if uncertain
+                        && matches!(
+                            outcomes[..],
+                            [Outcome::UnknownSession | Outcome::Rejected(Rejection::TooManyKeys)]
+                        ) =>
+                {
+                    return Err(WriteError::Unknown);
+                }
                 Ok(mut outcomes) => return outcomes.pop().ok_or(WriteError::Unknown),
                 Err(refusal) => refusal,
             };

@@ -21,6 +21,9 @@ const REPLAYED: u64 = 1 << 20;
 /// 32 MiB: a longer log is shortened.
 const LONG: u64 = 32 << 20;
 
+/// 1 MiB: after a larger batch, the free space is measured at once, because the next writes are admitted by it.
+const MEASURED_BYTES: usize = 1 << 20;
+
 /// Records that are synced together.
 #[derive(Default)]
 pub(super) struct Batch {
@@ -74,10 +77,18 @@ impl Merged {
 pub(super) async fn run(shared: Arc<StoreShared>, mut woken: mpsc::Receiver<()>) {
     let mut result = Ok(());
     while woken.recv().await.is_some() {
-        let batch = std::mem::take(&mut shared.waiting.lock().batch);
+        let batch = {
+            let mut waiting = shared.waiting.lock();
+            waiting.writing_bytes = waiting.batch.bytes;
+            std::mem::take(&mut waiting.batch)
+        };
         if result.is_ok() && !batch.records.is_empty() {
             result = shared.write(&batch.records).await;
         }
+        if batch.bytes >= MEASURED_BYTES {
+            in_place(|| shared.log.measure_disk());
+        }
+        shared.waiting.lock().writing_bytes = 0;
         if let Err(error) = &result {
             let is_full = shared.generation.engine().is_ok_and(Engine::ran_out);
             let _: Result<_, _> = shared.failure.set(Failure { error: error.clone(), is_full });

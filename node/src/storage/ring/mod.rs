@@ -111,6 +111,8 @@ struct Waiting {
     /// The index of the next entry in the log.
     next: u64,
     batch: Batch,
+    /// The bytes of the previous batch, while it is being written.
+    writing_bytes: usize,
     /// By key, the last record and its index.
     records: HashMap<RingKey, (u64, Record)>,
     /// One sum for each [`HashRange`].
@@ -186,6 +188,7 @@ impl RingStore {
             waiting: Mutex::new(Waiting {
                 next: 0,
                 batch: Batch::default(),
+                writing_bytes: 0,
                 records: HashMap::new(),
                 digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
                 discards: 0,
@@ -291,7 +294,7 @@ impl RingStore {
     pub fn merge(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;
-        self.shared.check_space(&own, record)?;
+        self.shared.check_space(&waiting, &own, record)?;
         self.add(&mut waiting, key, own, record)
     }
 
@@ -300,7 +303,7 @@ impl RingStore {
     /// # Errors
     /// The errors of [`Self::merge`].
     pub fn merge_needed(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
-        if !self.shared.has_reserve() {
+        if !self.shared.has_reserve(record) {
             return self.merge(key, record);
         }
         let mut waiting = self.shared.waiting.lock();
@@ -319,7 +322,7 @@ impl RingStore {
         if recall != Recall::New || !record.vector().covers_all(own.vector()) {
             return Ok(Offer::Refused(own, recall));
         }
-        self.shared.check_space(&own, record)?;
+        self.shared.check_space(&waiting, &own, record)?;
         self.add(&mut waiting, key, own, record).map(Offer::Taken)
     }
 

@@ -7,7 +7,7 @@ use muster_ring_core::Record;
 use parking_lot::Mutex;
 
 use super::rows::KEY;
-use super::{RingStore, StoreShared};
+use super::{RingStore, StoreShared, Waiting};
 use crate::model::ClusterVersion;
 use crate::storage::disk::DiskUser;
 use crate::storage::state::{Engine, StateError};
@@ -108,20 +108,29 @@ impl RingSpace {
 
 impl StoreShared {
     /// Refuses new values on a full disk, and all news once the engine's reserve is in danger.
-    pub(super) fn check_space(&self, own: &Record, record: &Record) -> Result<(), StateError> {
+    ///
+    /// A short write stores the whole record again, with all its siblings. So the record must fit beside the records that
+    /// are waiting for the disk, each once in the log and once in the engine.
+    pub(super) fn check_space(&self, waiting: &Waiting, own: &Record, record: &Record) -> Result<(), StateError> {
         let mut new = record.versions().iter().filter(|version| !own.vector().covers(version.dot));
-        let is_refused = match self.log.monitor().state().space {
-            DiskSpace::Ok => false,
-            DiskSpace::Low => new.any(|version| version.value.is_some()),
+        let disk = self.log.monitor().state();
+        let bytes = 2 * (waiting.writing_bytes + waiting.batch.bytes + own.size().max(record.size()));
+        let is_refused = match disk.space {
+            DiskSpace::Ok if disk.has_room_for(bytes as u64) => false,
+            DiskSpace::Ok | DiskSpace::Low => new.any(|version| version.value.is_some()),
             DiskSpace::Critical => new.next().is_some(),
         };
         if is_refused { Err(StateError("its disk is full".to_owned())) } else { Ok(()) }
     }
 
-    /// Whether three quarters of the reserve are free. Deletes need half of it.
-    pub(super) fn has_reserve(&self) -> bool {
+    /// Whether three quarters of the reserve stay free after this record. Deletes need half of it.
+    pub(super) fn has_reserve(&self, record: &Record) -> bool {
+        let pending_bytes = {
+            let waiting = self.waiting.lock();
+            waiting.writing_bytes + waiting.batch.bytes
+        };
         let disk = self.log.monitor();
-        disk.state().free_bytes >= disk.reserve() / 4 * 3
+        disk.state().free_bytes >= disk.reserve() / 4 * 3 + (pending_bytes + record.size()) as u64
     }
 
     pub(super) fn reserve_merge(&self) {

@@ -24,7 +24,7 @@ use super::generation::Generation;
 use super::read::ClusterRows;
 use super::record::Record;
 use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, RowHeader};
-use super::values::separated_len;
+use super::values::{separated_len, whole_len};
 use super::{Hold, StateError, read, times};
 use crate::model::backup::Item;
 use crate::model::{
@@ -149,6 +149,24 @@ impl Reader {
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
         let latest = self.snapshot.get(&rows::row(KEY, key))?;
         self.at(key, latest.as_deref(), self.checked(revision)?, |row| row.read())
+    }
+
+    /// The length of a key's latest value, or 0. Reads no large value.
+    pub fn value_len(&self, key: &[u8]) -> Result<usize, StateError> {
+        Ok(self.snapshot.get(&rows::row(KEY, key))?.and_then(|row| rows::value_len(&row)).unwrap_or(0))
+    }
+
+    /// The bytes of the latest rows of some keys. Stops counting at `limit`, and reads no large value.
+    pub fn stored_bytes(&self, keys: &Keys, limit: usize) -> Result<usize, StateError> {
+        let mut bytes = 0;
+        for row in self.snapshot.within(&rows::range(&[KEY], keys, None)) {
+            if bytes >= limit {
+                break;
+            }
+            let (name, row) = row?;
+            bytes += name.len() + whole_len(&row);
+        }
+        Ok(bytes)
     }
 
     /// When a revision was written, in seconds since 1970. `None`: the history does not know.

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 
 use super::Applier;
-use crate::model::{Compare, Cursor, Keys, Lifetime, Operation, Outcome, Put, Rejection, Step, Txn, Versioned};
+use crate::model::{
+    ClusterVersion, Compare, Cursor, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, Step, Txn,
+    Versioned,
+};
 use crate::storage::state::StateError;
 use crate::storage::state::event_log::Start;
 use crate::storage::state::record::Record;
@@ -12,9 +15,6 @@ use crate::storage::state::values::{separated_len, whole_len};
 
 /// Rows that are read at a time.
 pub(super) const AT_ONCE: usize = 1024;
-
-/// The conditions of a transaction may read 16 MiB of ranges. All writes wait for them, on every replica.
-const COMPARED_BYTES: usize = 16 << 20;
 
 /// The row of a key or its stub, and its numbers.
 type Row = (Bytes, RowHeader);
@@ -49,6 +49,10 @@ impl Applier<'_> {
                 let deleted = self.delete_all(&Keys::Prefix(prefix.clone()))?;
                 Outcome::PrefixDeleted { revision: self.end_revision(), deleted }
             }
+            // A transaction that is continued after a crash has passed this check already.
+            Operation::Txn(_) if self.part.path.is_empty() && self.reads_too_many_values(operation)? => {
+                Outcome::Rejected(Rejection::TooManyKeys)
+            }
             Operation::Txn(txn) => self.run(txn)?,
             Operation::Grant { id: Some(id), .. } if self.lease(*id)?.is_some() => {
                 Outcome::Rejected(Rejection::LeaseExists(*id))
@@ -76,11 +80,21 @@ impl Applier<'_> {
         })
     }
 
+    /// The leader has checked this limit before it proposed the write, but the values may have grown since then. Release
+    /// 3.8 has no such limit, and all replicas must decide alike.
+    fn reads_too_many_values(&self, operation: &Operation) -> Result<bool, StateError> {
+        let mut bytes = 0;
+        for key in operation.stored_reads().values() {
+            bytes += self.row(key)?.and_then(|(stored, _)| rows::value_len(&stored)).unwrap_or(0);
+        }
+        Ok(bytes > MAX_STORED_BYTES && self.cluster_version()? >= ClusterVersion::V4_0)
+    }
+
     fn run(&mut self, txn: &Txn) -> Result<Outcome, StateError> {
         if self.part.path.is_empty() {
             let mut compared = 0;
             let path = txn.choose(&mut |compare| self.holds(compare, &mut compared))?;
-            if compared > COMPARED_BYTES {
+            if compared > MAX_STORED_BYTES {
                 return Ok(Outcome::Rejected(Rejection::TooManyKeys));
             }
             for step in txn.steps(&path) {
@@ -114,9 +128,12 @@ impl Applier<'_> {
         Ok(Outcome::Txn { revision: self.end_revision(), path, existed })
     }
 
-    /// Adds the bytes that it reads of a range to `compared`. Beyond [`COMPARED_BYTES`], its result means nothing.
+    /// Adds the bytes that it reads of a range to `compared`. Beyond [`MAX_STORED_BYTES`], its result means nothing.
     fn holds(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
         let holds = |key: &[u8], (stored, head): Row| {
+            if let Some(holds) = rows::value_len(&stored).and_then(|length| compare.holds_by_length(length)) {
+                return Ok(holds);
+            }
             let found = if compare.needs_value() { self.read_value(key, stored)? } else { head.without_value() };
             Ok::<_, StateError>(compare.holds(Some(&found)))
         };
@@ -129,7 +146,7 @@ impl Applier<'_> {
             for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
                 // All replicas must count alike, whether they have converted the row or not.
                 *compared += name.len() + whole_len(&row);
-                if *compared > COMPARED_BYTES || !holds(&name, self.with_head(&name, row)?)? {
+                if *compared > MAX_STORED_BYTES || !holds(&name, self.with_head(&name, row)?)? {
                     return Ok(false);
                 }
                 any = true;

@@ -303,9 +303,13 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
+    /// The cluster version at this place in the log.
+    fn cluster_version(&self) -> Result<ClusterVersion, StateError> {
+        Ok(self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value)).unwrap_or_default())
+    }
+
     pub(super) fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
-        let present = self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value));
-        if version > present.unwrap_or_default() {
+        if version > self.cluster_version()? {
             self.state.raise_format(version)?;
             self.generation.engine()?.values().allow_formats_of(version);
             self.set(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));

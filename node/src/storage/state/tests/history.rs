@@ -3,7 +3,7 @@
 use muster_api::txn::Relation;
 
 use super::*;
-use crate::model::{Compare, Cursor, Field, Rejection, Txn};
+use crate::model::{Compare, Cursor, Field, Rejection, Step, Txn};
 use crate::service::watch::Watches;
 
 fn fill(state: &State, index: u64, count: usize, value: &str) {
@@ -70,6 +70,21 @@ fn conditions_may_not_read_the_whole_store() {
     let txn = |count| Operation::Txn(Txn { compares: vec![all.clone(); count], ..Txn::default() }.into());
     assert!(matches!(apply(&state, 2, 0, plain(txn(5))), Outcome::Txn { path, .. } if path == [true]));
     assert_eq!(apply(&state, 3, 0, plain(txn(6))), Outcome::Rejected(Rejection::TooManyKeys));
+}
+
+#[test]
+fn values_that_outgrow_the_limit_are_not_copied_once_no_replica_runs_3_8() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    let grow = |key: &str| plain(put(key, &"v".repeat(9 << 20)));
+    let then = ["a", "b"].map(|key| Step::Put(Put { value: None, ..Put::new(key, "") })).into();
+    let keep = plain(Operation::Txn(Txn { then, ..Txn::default() }.into()));
+    apply(&state, 1, 0, ClusterOperation::RaiseVersion(ClusterVersion::V3_8).into());
+    let outcomes = state.apply(&[entry(2, 0, vec![grow("a"), grow("b"), keep.clone()])]).unwrap();
+    assert!(matches!(outcomes[0][2], Outcome::Txn { .. }));
+    let raise = ClusterOperation::RaiseVersion(ClusterVersion::V4_0).into();
+    let outcomes = state.apply(&[entry(3, 0, vec![raise, keep])]).unwrap();
+    assert_eq!(outcomes[0][1], Outcome::Rejected(Rejection::TooManyKeys));
 }
 
 #[test]
