@@ -19,6 +19,8 @@ use crate::model::Freshness;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// One minute. Proxies and clients may close a connection that is silent for longer.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+/// No call has half as many parameters. The check for repeated names takes quadratic time.
+const MAX_PARAMETERS: usize = 32;
 
 /// The parameters of a request that were not taken yet.
 #[derive(Debug, Default)]
@@ -32,6 +34,9 @@ impl<'a> Query<'a> {
     pub(super) fn parse(raw: &'a str) -> Result<Self, ApiError> {
         let mut left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)> = Vec::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
+            if left.len() == MAX_PARAMETERS {
+                return Err(ApiError::bad_request(format!("the query has more than {MAX_PARAMETERS} parameters")));
+            }
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = text(decode(name)?);
             if left.iter().any(|(known, _)| *known == name) {
@@ -268,5 +273,12 @@ mod tests {
         let mut query = Query::parse("").unwrap();
         assert_eq!(query.freshness().unwrap(), Freshness::default());
         assert_eq!(query.timeout().unwrap(), Duration::from_secs(5));
+    }
+
+    #[test]
+    fn the_number_of_parameters_is_limited() {
+        let query = |count: usize| String::from_iter((0..count).map(|name| format!("{name}&")));
+        assert!(Query::parse(&query(MAX_PARAMETERS)).is_ok());
+        assert!(refusal(Query::parse(&query(MAX_PARAMETERS + 1))).contains("more than 32 parameters"));
     }
 }
