@@ -2,6 +2,7 @@
 
 mod activity;
 mod admission;
+mod complexity;
 pub(crate) mod etcd;
 mod gate;
 mod guesses;

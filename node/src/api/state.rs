@@ -35,6 +35,18 @@ pub(super) struct WriteLimits {
     pub(super) txn_operations: usize,
 }
 
+impl WriteLimits {
+    /// The conditions and operations of a transaction on all levels together. Its results take quadratic time.
+    pub(super) fn nested_operations(self) -> usize {
+        8 * self.txn_operations
+    }
+
+    /// The array items and object members of a request in JSON. The largest transaction fits with all its fields.
+    pub(super) fn json_elements(self) -> usize {
+        32 * self.nested_operations()
+    }
+}
+
 /// Shared by all workers.
 #[derive(Debug)]
 pub(crate) struct AppState {

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use muster_etcd_wire::json::{self, Json};
 use muster_etcd_wire::messages::{Event, KeyValue, RangeResponse, WatchResponse};
-use muster_etcd_wire::{Code, Message, Status, grpc};
+use muster_etcd_wire::{Code, Message, Method, Status, grpc};
+
+use crate::api::complexity;
+use crate::api::state::WriteLimits;
 
 /// The encoding of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,6 +16,19 @@ pub(in crate::api) enum Codec {
 }
 
 impl Codec {
+    /// Refuses a request that would take far more memory than its length once it is decoded.
+    pub(super) fn check_complexity(self, method: Method, request: &[u8], limits: WriteLimits) -> Result<(), Status> {
+        let is_too_complex = match self {
+            Self::Grpc => method == Method::Txn && complexity::txn_exceeds(request, limits.nested_operations()),
+            Self::Json => complexity::json_elements(request) > limits.json_elements(),
+        };
+        match (is_too_complex, method) {
+            (false, _) => Ok(()),
+            (true, Method::Txn) => Err(Status::TOO_MANY_OPERATIONS),
+            (true, _) => Err(Status::TOO_LARGE),
+        }
+    }
+
     pub(super) fn decode<M: Message>(self, request: Bytes) -> Result<M, Status> {
         match self {
             Self::Grpc => grpc::decode(request),

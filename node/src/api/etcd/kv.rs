@@ -21,9 +21,6 @@ use crate::model::{
 };
 use crate::storage::state::Reader;
 
-/// All levels of a transaction together may have eight times the limit of one branch. Its results take quadratic time.
-const ALL_LEVELS_FACTOR: usize = 8;
-
 /// The reads of a transaction's steps. It has the shape of the transaction.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -142,7 +139,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
 
 /// Checks a transaction, and translates it for the keyspace.
 pub(super) fn checked(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, Reads), Status> {
-    let (txn, reads) = translate(request, limits, &Cell::new(ALL_LEVELS_FACTOR * limits.txn_operations))?;
+    let (txn, reads) = translate(request, limits, &Cell::new(limits.nested_operations()))?;
     txn.check(limits.txn_operations)?;
     Ok((txn, reads))
 }

@@ -231,6 +231,9 @@ async fn admit<R>(
     drop(phase);
     // The client chooses how long its request takes to arrive.
     app.gate.allow(&caller, level(method))?;
+    if let Requests::One(request) = &requests {
+        codec.check_complexity(method, request, app.etcd_limits)?;
+    }
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),

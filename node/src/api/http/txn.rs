@@ -16,8 +16,9 @@ use super::kv::{self, Options};
 #[cfg(test)]
 use super::openapi::{params, responses::*};
 use super::{answer, body, caller, lease, query};
-use crate::api::AppState;
 use crate::api::state::WriteLimits;
+use crate::api::{AppState, complexity};
+use crate::model::transaction::TxnError;
 use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
 /// Run a transaction.
@@ -34,6 +35,9 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     let options = Options::only(request)?;
     let longest = app.gate.request_limit(&caller(request), app.max_request_size() / 3 * 4);
     let (body, _share) = body::read(app, request, payload, longest).await?;
+    if complexity::json_elements(&body) > app.etcd_limits.json_elements() {
+        return Err(ApiError::bad_request(TxnError::TooMany(app.etcd_limits.txn_operations).to_string()));
+    }
     // An empty body is not the empty transaction: the client's pipeline may have failed.
     let given = serde_json::from_slice(&body).map_err(body::not_the_json)?;
     // A revert must be able to write what etcd's API has written.

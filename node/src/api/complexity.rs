@@ -1,0 +1,90 @@
+//! Counts the elements of a request before it is decoded.
+//!
+//! An element of two bytes, such as an empty condition, takes over a hundred bytes once it is decoded. So the limit on a
+//! request's length does not bound its memory. Malformed input is left for the decoder to reject.
+
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+/// The field of a `RequestOp` that holds a nested transaction.
+const NESTED_TXN: u32 = 4;
+/// The field of a `TxnRequest` that holds its conditions. The other fields hold operations.
+const COMPARE: u32 = 1;
+
+/// Returns about the number of array items and object members in a JSON text.
+pub(super) fn json_elements(text: &[u8]) -> usize {
+    let mut count = 0;
+    let mut in_string = false;
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => in_string = !in_string,
+            b'\\' => {
+                bytes.next();
+            }
+            b',' | b'[' | b'{' if !in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
+/// Whether a `TxnRequest` in protobuf has more than `limit` conditions and operations, on all levels together.
+pub(super) fn txn_exceeds(request: &[u8], limit: usize) -> bool {
+    let mut count = 0;
+    let mut transactions = vec![request];
+    while let Some(mut txn) = transactions.pop() {
+        while let Some((field, mut content)) = next_field(&mut txn) {
+            count += 1;
+            while field != COMPARE
+                && count <= limit
+                && let Some((kind, operation)) = next_field(&mut content)
+            {
+                if kind == NESTED_TXN {
+                    transactions.push(operation);
+                }
+            }
+            if count > limit {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Takes the next field, and returns its number and its content. The content is empty unless it has a length.
+fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let (field, wire_type) = decode_key(message).ok()?;
+    let length = match wire_type {
+        WireType::LengthDelimited => usize::try_from(decode_varint(message).ok()?).ok()?,
+        WireType::Varint => decode_varint(message).ok().map(|_| 0)?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => 0,
+    };
+    let content = message.split_off(..length)?;
+    Some((field, if wire_type == WireType::LengthDelimited { content } else { &[] }))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_etcd_wire::messages::{Compare, RequestOp, TxnRequest};
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn punctuation_in_json_strings_is_not_counted() {
+        assert_eq!(json_elements(br#"{"a":[1,2,{}],"b":"\",[{\\"}"#), 6);
+    }
+
+    #[test]
+    fn nested_transactions_are_counted() {
+        let inner = TxnRequest { compare: vec![Compare::default(); 3], ..TxnRequest::default() };
+        let nested = RequestOp { request_txn: Some(inner.into()), ..RequestOp::default() };
+        let request = TxnRequest { failure: vec![nested; 2], ..TxnRequest::default() }.encode_to_vec();
+        assert!(!txn_exceeds(&request, 8));
+        assert!(txn_exceeds(&request, 7));
+        // The decoder skips an unknown field, so that field must not end the count.
+        assert!(txn_exceeds(&[b"\x48\x01", &request[..]].concat(), 8));
+    }
+}
