@@ -47,7 +47,7 @@ impl Keyspace {
         let deadline = Instant::now() + timeout;
         let time = self.lease_time(id, timeout).await?;
         self.linearize(deadline).await?;
-        let keys = move |state: &State| Ok(state.reader()?.leased(id, start_after.as_deref(), limit)?);
+        let keys = move |state: &State| state.reader()?.leased(id, start_after.as_deref(), limit);
         Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 

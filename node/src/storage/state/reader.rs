@@ -36,6 +36,11 @@ use crate::model::{
 const ONE_EVENT: usize = 2 << 10;
 /// 32 MiB: the most that the reads of a transaction return together.
 const MAX_RESULTS: usize = 32 << 20;
+/// 128 MiB: a transaction begins no further read once it has scanned this much. So a thousand counts of the whole
+/// keyspace occupy a thread for little longer than a single count.
+const MAX_SCANNED: u64 = 128 << 20;
+/// 64 MiB: the most memory that the keys of a lease take in one response.
+const MAX_LEASED_BYTES: usize = 64 << 20;
 
 const AMID: &str = "this node is applying a very large delete; retry a little later";
 
@@ -50,22 +55,34 @@ pub struct Reader {
 
 /// The bytes that scans may still read. Beyond that, they fail with [`ReadError::Interrupted`]. Clones share it.
 #[derive(Debug, Clone)]
-pub struct ScanBudget(Arc<AtomicI64>);
+pub struct ScanBudget {
+    total: i64,
+    left: Arc<AtomicI64>,
+}
 
 impl ScanBudget {
     /// A budget of this many bytes.
     pub fn new(bytes: i64) -> Self {
-        Self(Arc::new(bytes.into()))
+        Self { total: bytes, left: Arc::new(bytes.into()) }
     }
 
     /// Ends the scans at their next key.
     pub fn cancel(&self) {
-        self.0.store(0, Relaxed);
+        self.left.store(0, Relaxed);
     }
 
     /// The last read may exceed the budget, so that a single key always fits.
     fn spend(&self, bytes: usize) -> Result<(), ReadError> {
-        if self.0.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
+        if self.left.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
+    }
+
+    /// Call this before each condition and each read of a transaction.
+    fn check_txn_limit(&self) -> Result<(), ReadError> {
+        if self.total.abs_diff(self.left.load(Relaxed)) > MAX_SCANNED {
+            let limit = MAX_SCANNED >> 20;
+            return Err(ReadError::TooLarge(format!("the transaction scans more than {limit} MiB; split it")));
+        }
+        Ok(())
     }
 }
 
@@ -239,7 +256,7 @@ impl Reader {
     }
 
     /// Up to `limit` keys of a lease, in order; `None` if there is no such lease.
-    pub fn leased(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Bytes>>, StateError> {
+    pub fn leased(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Bytes>>, ReadError> {
         let name = rows::lease_row(id);
         let prefix = rows::leased_prefix(id);
         let Some(row) = self.snapshot.get(&name)? else { return Ok(None) };
@@ -248,10 +265,20 @@ impl Reader {
             Leased::One(key) if Some(&key[..]) > after => vec![key],
             Leased::One(_) | Leased::None => Vec::new(),
             Leased::InRows => {
-                let names = self.snapshot.within(&rows::range(&prefix, &Keys::ALL, after)).take(limit);
-                names
-                    .map(|row| Ok(Bytes::copy_from_slice(&row?.0[prefix.len()..])))
-                    .collect::<Result<_, StateError>>()?
+                let mut keys = Vec::new();
+                let mut bytes = 0;
+                for row in self.snapshot.within(&rows::range(&prefix, &Keys::ALL, after)).take(limit) {
+                    let key = Bytes::copy_from_slice(&row?.0[prefix.len()..]);
+                    bytes += size_of::<Bytes>() + key.len();
+                    if bytes > MAX_LEASED_BYTES {
+                        let limit = MAX_LEASED_BYTES >> 20;
+                        return Err(ReadError::TooLarge(format!(
+                            "the keys of the lease {id} take more than {limit} MiB; read them in pages from /leases/{id}"
+                        )));
+                    }
+                    keys.push(key);
+                }
+                keys
             }
         }))
     }
@@ -298,6 +325,7 @@ impl Reader {
         steps: &'a [&'a Step],
         at: usize,
     ) -> Result<Moment<'a>, ReadError> {
+        self.budget.check_txn_limit()?;
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // A transaction changes a key only once. So after that step, the key is as at the end.
@@ -307,6 +335,7 @@ impl Reader {
     }
 
     fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
+        self.budget.check_txn_limit()?;
         let mut all = None;
         self.moment(None)?.scan(&compare.keys, None, |row| {
             let found = if compare.needs_value() { row.read()? } else { row.without_value() };

@@ -73,6 +73,17 @@ fn conditions_may_not_read_the_whole_store() {
 }
 
 #[test]
+fn a_transaction_that_only_reads_may_not_scan_the_store_again_and_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    fill(&state, 1, 8, &"v".repeat(1 << 20));
+    let all = Compare { keys: Keys::ALL, relation: Relation::Greater, field: Field::Value(Bytes::new()) };
+    let run = |count| state.reader().unwrap().run(&Txn { compares: vec![all.clone(); count], ..Txn::default() });
+    assert_eq!(run(16).unwrap().path, [true]);
+    assert!(matches!(run(17), Err(ReadError::TooLarge(_))));
+}
+
+#[test]
 fn values_that_outgrow_the_limit_are_not_copied_once_no_replica_runs_3_8() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
