@@ -46,10 +46,16 @@ impl Keys {
     pub fn common_prefix(&self) -> Bytes {
         match self {
             Self::One(prefix) | Self::Prefix(prefix) => prefix.clone(),
+            Self::Range { start, .. } if Span::of(self) == Span::of(&Self::Prefix(start.clone())) => start.clone(),
             Self::Range { start, end } => {
                 start.slice(..start.iter().zip(end.iter().flatten()).take_while(|(a, b)| a == b).count())
             }
         }
+    }
+
+    /// Whether they are neither a single key nor all the keys with some prefix.
+    pub fn is_arbitrary_range(&self) -> bool {
+        matches!(self, Self::Range { .. }) && Span::of(self) != Span::of(&Self::Prefix(self.common_prefix()))
     }
 
     /// Bytes of its keys.

@@ -15,7 +15,7 @@
 //! - The progress of a watch is its cursor, and is never ahead of its events.
 //! - A client that does not read holds one piece in memory, and takes no processor time.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -59,8 +59,9 @@ pub struct Watches {
 struct Table {
     slots: BTreeMap<u64, Slot>,
     last_id: u64,
-    /// The idle watches, by the length and the bytes of the prefix that their keys have in common.
-    idle: BTreeMap<usize, HashMap<Bytes, Vec<u64>>>,
+    idle: IdleWatches,
+    /// The number of watches on [arbitrary ranges](Keys::is_arbitrary_range).
+    arbitrary_ranges: usize,
     position: Bookmark,
     /// The pieces that the dispatcher has read last. They end at `position`.
     recent: VecDeque<Arc<Piece>>,
@@ -68,6 +69,18 @@ struct Table {
     /// The last pieces that watches have read themselves, with the keys of those watches.
     older: VecDeque<(Keys, Arc<Piece>)>,
 }
+
+/// An index of the idle watches. An event visits only the watches that it concerns, and those on arbitrary ranges near
+/// its key.
+#[derive(Debug, Default)]
+struct IdleWatches {
+    single_keys: BTreeSet<IdleWatch>,
+    /// By the length of the prefix.
+    prefixes: BTreeMap<usize, BTreeSet<IdleWatch>>,
+}
+
+/// The prefix that the keys of a watch have in common, its cursor, and its id.
+type IdleWatch = (Bytes, Cursor, u64);
 
 #[derive(Debug)]
 struct Slot {
@@ -120,6 +133,7 @@ impl Watches {
         table.last_id += 1;
         let id = table.last_id;
         let next = Cursor::at(from).into();
+        table.arbitrary_ranges += usize::from(keys.is_arbitrary_range());
         table.slots.insert(id, Slot { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance(id, next, next.at >= past);
         Watcher { watches: self.clone(), id, keys, past, held: None, group: None }
@@ -128,6 +142,11 @@ impl Watches {
     /// The number of watches.
     pub fn count(&self) -> usize {
         self.table.lock().slots.len()
+    }
+
+    /// The number of watches on [arbitrary ranges](Keys::is_arbitrary_range). Each may cost time for every event.
+    pub fn arbitrary_ranges(&self) -> usize {
+        self.table.lock().arbitrary_ranges
     }
 
     /// The dispatcher. It runs until it is dropped, and costs nothing while there is no watch.
@@ -213,17 +232,14 @@ impl Watches {
 impl Table {
     /// Moves the position over a piece, and wakes the watches that it concerns.
     fn add(&mut self, piece: Piece) {
-        let Self { idle, slots, .. } = self;
         for event in &piece.events {
-            for (length, by_prefix) in idle.range_mut(..=event.key.len()) {
-                let Some(ids) = by_prefix.get_mut(&event.key[..*length]) else { continue };
-                ids.retain(|id| match slots.get_mut(id) {
-                    Some(slot) if slot.next.at <= event.at && slot.keys.contains(&event.key) => {
-                        slot.wake(piece.from);
-                        false
-                    }
-                    _ => true,
-                });
+            for id in self.idle.candidates(&event.key, event.at) {
+                if let Some(slot) = self.slots.get_mut(&id)
+                    && slot.keys.contains(&event.key)
+                {
+                    self.idle.remove(id, slot);
+                    slot.wake(piece.from);
+                }
             }
         }
         self.position = piece.to;
@@ -239,7 +255,7 @@ impl Table {
         for slot in self.slots.values_mut().filter(|slot| slot.is_idle) {
             slot.wake(self.position);
         }
-        self.idle = BTreeMap::new();
+        self.idle = IdleWatches::default();
         self.recent = VecDeque::new();
         self.recent_bytes = 0;
         self.older = VecDeque::new();
@@ -252,8 +268,7 @@ impl Table {
         slot.next = next;
         slot.is_idle = may_idle && next.at >= self.position.at;
         if slot.is_idle {
-            let prefix = slot.keys.common_prefix();
-            self.idle.entry(prefix.len()).or_default().entry(prefix).or_default().push(id);
+            self.idle.insert(id, slot);
         }
     }
 
@@ -279,6 +294,46 @@ impl Table {
         let fits = |(of, piece): &&(Keys, Arc<Piece>)| of == keys && (piece.from.at..piece.to.at).contains(&next);
         self.older.iter().find(fits).map(|(_, piece)| piece.clone())
     }
+}
+
+impl IdleWatches {
+    fn insert(&mut self, id: u64, slot: &Slot) {
+        let prefix = slot.keys.common_prefix();
+        let watches = match slot.keys {
+            Keys::One(_) => &mut self.single_keys,
+            Keys::Prefix(_) | Keys::Range { .. } => self.prefixes.entry(prefix.len()).or_default(),
+        };
+        watches.insert((prefix, slot.next.at, id));
+    }
+
+    /// Does nothing if the watch is not idle.
+    fn remove(&mut self, id: u64, slot: &Slot) {
+        let prefix = slot.keys.common_prefix();
+        let length = prefix.len();
+        let watch = (prefix, slot.next.at, id);
+        if matches!(slot.keys, Keys::One(_)) {
+            self.single_keys.remove(&watch);
+        } else if let Some(watches) = self.prefixes.get_mut(&length) {
+            watches.remove(&watch);
+            if watches.is_empty() {
+                self.prefixes.remove(&length);
+            }
+        }
+    }
+
+    /// The ids of the watches that an event may concern.
+    fn candidates(&self, key: &Bytes, at: Cursor) -> Vec<u64> {
+        let mut ids = Vec::from_iter(started_by(&self.single_keys, key.clone(), at));
+        for (length, watches) in self.prefixes.range(..=key.len()) {
+            ids.extend(started_by(watches, key.slice(..*length), at));
+        }
+        ids
+    }
+}
+
+/// The ids of the watches with this prefix whose cursor is not after `at`.
+fn started_by(watches: &BTreeSet<IdleWatch>, prefix: Bytes, at: Cursor) -> impl Iterator<Item = u64> {
+    watches.range((prefix.clone(), Cursor::default(), 0)..=(prefix, at, u64::MAX)).map(|(_, _, id)| *id)
 }
 
 impl Slot {
@@ -382,18 +437,37 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         let mut table = self.watches.table.lock();
-        let prefix = self.keys.common_prefix();
-        table.slots.remove(&self.id);
+        table.arbitrary_ranges -= usize::from(self.keys.is_arbitrary_range());
+        if let Some(slot) = table.slots.remove(&self.id) {
+            table.idle.remove(self.id, &slot);
+        }
         if table.slots.is_empty() {
-            return table.restart(Cursor::default());
+            table.restart(Cursor::default());
         }
-        if let Some(by_prefix) = table.idle.get_mut(&prefix.len())
-            && let Some(ids) = by_prefix.get_mut(&prefix)
-        {
-            ids.retain(|id| *id != self.id);
-            if ids.is_empty() {
-                by_prefix.remove(&prefix);
-            }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_visits_only_the_watches_that_it_concerns() {
+        let range = |start: &'static str, end: &'static str| Keys::Range { start: start.into(), end: Some(end.into()) };
+        let watches = [
+            (Keys::One("a/1".into()), 5),
+            (range("a/", "a0"), 5),
+            (Keys::Range { start: "\0".into(), end: None }, 5),
+            (Keys::One("a".into()), 5),
+            (range("a-", "a."), 5),
+            (Keys::One("a/1".into()), 6),
+        ];
+        let mut idle = IdleWatches::default();
+        for (id, (keys, from)) in (0..).zip(watches) {
+            assert!(!keys.is_arbitrary_range());
+            idle.insert(id, &Slot { keys, next: Cursor::at(from).into(), is_idle: true, waker: None });
         }
+        assert_eq!(idle.candidates(&"a/1".into(), Cursor::at(5)), [0, 2, 1]);
+        assert!(range("a", "c").is_arbitrary_range());
     }
 }

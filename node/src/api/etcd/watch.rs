@@ -34,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const FRAGMENT: usize = 3 << 19;
 /// 262,144 watches on a node take about 300 MB.
 const MAX_WATCHES: usize = 1 << 18;
+/// 4,096 of them may be on ranges that are not prefixes. The dispatcher may have to check each of these for every event.
+const MAX_ARBITRARY_RANGES: usize = 4_096;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
@@ -57,6 +59,8 @@ struct Watches {
     sent: u64,
     /// A request for progress: the store's revision at that time, and the end of the wait.
     asked: Option<(u64, Instant)>,
+    /// The watches are not checked for that request before this time.
+    next_check: Instant,
     next_progress: Instant,
 }
 
@@ -87,6 +91,7 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         share: None,
         sent: 0,
         asked: None,
+        next_check: Instant::now(),
         next_progress: Instant::now() + PROGRESS_INTERVAL,
     };
     let next = async |mut watches: Box<Watches>| Ok(Some((watches.next().await?, watches)));
@@ -193,6 +198,9 @@ impl Watches {
         if self.call.app.keyspace.watches() >= MAX_WATCHES / (1 + keys.size() / 1024) {
             return Err(Status::OVERLOADED.to_string());
         }
+        if keys.is_arbitrary_range() && self.call.app.keyspace.arbitrary_range_watches() >= MAX_ARBITRARY_RANGES {
+            return Err(format!("a node has at most {MAX_ARBITRARY_RANGES} watches on ranges that are not prefixes"));
+        }
         let id = match request.watch_id {
             0 => {
                 let free = (self.next_id..).find(|id| !self.open.contains_key(id)).unwrap_or_default();
@@ -282,6 +290,12 @@ impl Watches {
 
     fn answer_progress_request(&mut self) {
         let Some((wanted, until)) = self.asked else { return };
+        let now = Instant::now();
+        if now < self.next_check {
+            return;
+        }
+        // A check visits every watch, so a stream with thousands of watches must not make one for each request or event.
+        self.next_check = now + POLL_INTERVAL * (self.open.len() / 1_024) as u32;
         let latest = self.call.app.keyspace.revision();
         let least = self.open.values().map(|open| open.start).fold(wanted.max(self.sent), u64::max);
         let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
@@ -289,7 +303,7 @@ impl Watches {
         if is_answered {
             self.send(self.response(NO_WATCH, common));
         }
-        if is_answered || least > latest || self.open.is_empty() || Instant::now() >= until {
+        if is_answered || least > latest || self.open.is_empty() || now >= until {
             self.asked = None;
         }
     }

@@ -129,6 +129,11 @@ impl Keyspace {
         self.watches.count()
     }
 
+    /// The number of open watches on [arbitrary ranges](crate::model::Keys::is_arbitrary_range).
+    pub fn arbitrary_range_watches(&self) -> usize {
+        self.watches.arbitrary_ranges()
+    }
+
     /// Refuses a read before this node has received the data once, since every key would seem to be absent. Later the
     /// node answers by itself, however long it was down, unless it has dropped its state for a snapshot.
     pub fn has_data(&self) -> Result<(), ReadError> {
