@@ -141,7 +141,7 @@ impl Backup {
         partial.persist(&file).map_err(io::Error::from)?;
         File::open(dir)?.sync_all()?;
         if let Some(keep) = self.keep {
-            delete_old(dir, &file, keep)?;
+            delete_old(dir, &file, summary.made, keep)?;
         }
         Ok((file, summary))
     }
@@ -187,8 +187,11 @@ pub(crate) fn verify(backup: impl Read) -> io::Result<Option<Summary>> {
     Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
 }
 
-/// Deletes the oldest backups by the time in their names. The `newest` stays, even if the clock was set back.
-fn delete_old(dir: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
+/// Deletes the oldest backups by the time in their names. The `newest` was made at the second `now`.
+///
+/// Backups with a later time were made before the clock was set back. They go first, or they would displace all new
+/// backups until the clock reaches their time.
+fn delete_old(dir: &Path, newest: &Path, now: u64, keep: NonZeroUsize) -> io::Result<()> {
     let dated = |path: PathBuf| {
         let name = path.file_name()?.to_str()?;
         let (revision, time) = name.strip_prefix("muster-")?.strip_suffix(".backup")?.split_once('-')?;
@@ -200,7 +203,7 @@ fn delete_old(dir: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
         .filter(|path| path != newest)
         .filter_map(dated)
         .collect();
-    others.sort();
+    others.sort_by_key(|(time, revision, _)| (*time <= now, *time, *revision));
     others.iter().rev().skip(keep.get() - 1).try_for_each(|(.., path)| fs::remove_file(path))
 }
 
@@ -218,5 +221,20 @@ impl Restore {
             .arg(self.file)
             .exec();
         Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_from_the_future_do_not_displace_new_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = ["muster-1-9000.backup", "muster-2-100.backup", "muster-3-200.backup"];
+        let files = names.map(|name| dir.path().join(name));
+        files.iter().for_each(|file| fs::write(file, "").unwrap());
+        delete_old(dir.path(), &files[2], 200, NonZeroUsize::new(2).unwrap()).unwrap();
+        assert_eq!(files.map(|file| file.exists()), [false, true, true]);
     }
 }

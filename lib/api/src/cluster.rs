@@ -183,6 +183,8 @@ pub struct Status {
     pub network: Vec<Link>,
     /// How the node is secured. Releases before 3.8 leave it out.
     pub security: Option<Security>,
+    /// The cluster's wall-clock time, in milliseconds since 1970. Releases before 4.0 leave it out.
+    pub time_ms: Option<u64>,
 }
 
 /// How a node is secured.

@@ -20,8 +20,10 @@ use muster_common::rare::RareWarning;
 use muster_common::tls::{self, AUTHORITY_PREFIX, FileError, Renewing};
 use muster_secret::{Authority, SecretFile, Secrets};
 use parking_lot::Mutex;
+use rustls::pki_types::UnixTime;
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::time_provider::TimeProvider;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -77,7 +79,11 @@ pub struct Tls {
     setup: Arc<Renewing<Setup>>,
     secret: Option<SecretFile>,
     needs_certificate: bool,
+    clock: Arc<Clock>,
 }
+
+/// The wall-clock time for which certificates are signed, and against which those of clients are checked.
+struct Clock(Mutex<Box<dyn Fn() -> SystemTime + Send>>);
 
 /// The content of the files.
 struct Setup {
@@ -118,7 +124,12 @@ impl TlsFlags {
         let paths = [&self.secret, &self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
         let flags = self.clone();
         let setup = Arc::new(Renewing::new(paths.collect(), move || flags.read(&names))?);
-        let tls = Tls { setup, secret: self.open_secret()?, needs_certificate: self.tls_client_ca.is_some() };
+        let tls = Tls {
+            setup,
+            secret: self.open_secret()?,
+            needs_certificate: self.tls_client_ca.is_some(),
+            clock: Arc::default(),
+        };
         if tls.expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
             log::warn!("the certificate of --tls-cert has expired, so clients will refuse it; replace its file");
         }
@@ -149,7 +160,36 @@ impl TlsFlags {
     }
 }
 
+impl Default for Clock {
+    fn default() -> Self {
+        Self(Mutex::new(Box::new(SystemTime::now)))
+    }
+}
+
+impl Clock {
+    fn now(&self) -> SystemTime {
+        self.0.lock()()
+    }
+}
+
+impl TimeProvider for Clock {
+    fn current_time(&self) -> Option<UnixTime> {
+        self.now().duration_since(SystemTime::UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
+    }
+}
+
+impl std::fmt::Debug for Clock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Clock").finish_non_exhaustive()
+    }
+}
+
 impl Tls {
+    /// Signs and checks certificates by this clock instead of the system's. All clones follow.
+    pub fn set_clock(&self, now: impl Fn() -> SystemTime + Send + 'static) {
+        *self.clock.0.lock() = Box::new(now);
+    }
+
     /// The cluster's secret, if the server has it.
     pub fn secret(&self) -> Option<&SecretFile> {
         self.secret.as_ref()
@@ -185,27 +225,32 @@ impl Tls {
 }
 
 impl Setup {
-    fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
+    fn config(&self, address: IpAddr, clock: &Arc<Clock>) -> io::Result<Arc<ServerConfig>> {
+        let now = clock.now();
         let mut configs = self.configs.lock();
         if let Some((made, config)) = configs.get(&address)
-            && made.elapsed().is_ok_and(|age| age < RENEWAL)
+            && now.duration_since(*made).is_ok_and(|age| age < RENEWAL)
         {
             return Ok(config.clone());
         }
         if configs.len() == MAX_ADDRESSES {
             configs.clear();
         }
-        let config = Arc::new(self.make_config(address).map_err(io::Error::other)?);
-        configs.insert(address, (SystemTime::now(), config.clone()));
+        let config = Arc::new(self.make_config(address, clock).map_err(io::Error::other)?);
+        configs.insert(address, (now, config.clone()));
         Ok(config)
     }
 
-    fn make_config(&self, address: IpAddr) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
+    fn make_config(
+        &self,
+        address: IpAddr,
+        clock: &Arc<Clock>,
+    ) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
         let identity = match &self.identity {
             ServerIdentity::Given(identity) => identity.clone(),
             ServerIdentity::Signed(secrets, names) => {
                 let names = [&names[..], &[address.to_string()]].concat();
-                Arc::new(secrets.in_use().issue_to_server(&names)?.into_identity()?)
+                Arc::new(secrets.in_use().issue_to_server(&names, clock.now())?.into_identity()?)
             }
         };
         let clients = match self.client_authorities.clone() {
@@ -214,7 +259,7 @@ impl Setup {
                 .allow_unauthenticated()
                 .build()?,
         };
-        let mut config = ServerConfig::builder_with_provider(tls::provider())
+        let mut config = ServerConfig::builder_with_details(tls::provider(), clock.clone())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(clients)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
@@ -238,7 +283,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
         return Ok((Either::Left(stream), peer));
     }
     let client = stream.peer_addr()?.ip();
-    let config = tls.setup.current().config(stream.local_addr()?.ip().to_canonical())?;
+    let config = tls.setup.current().config(stream.local_addr()?.ip().to_canonical(), &tls.clock)?;
     let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData {
             REFUSED_HANDSHAKE
@@ -286,9 +331,9 @@ mod tests {
         let setup = Setup { identity, client_authorities: RootCertStore::empty(), configs: Mutex::default() };
         let address = IpAddr::from([127, 0, 0, 1]);
         let is_renewed = |made: SystemTime| {
-            let old = setup.config(address).unwrap();
+            let old = setup.config(address, &Arc::default()).unwrap();
             setup.configs.lock().insert(address, (made, old.clone()));
-            !Arc::ptr_eq(&old, &setup.config(address).unwrap())
+            !Arc::ptr_eq(&old, &setup.config(address, &Arc::default()).unwrap())
         };
         assert!(!is_renewed(SystemTime::now() - RENEWAL / 2));
         assert!(is_renewed(SystemTime::now() - RENEWAL));

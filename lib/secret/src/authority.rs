@@ -64,13 +64,13 @@ impl Authority {
         self.issuer.pem()
     }
 
-    /// Signs the certificate of a server with these host names and addresses.
+    /// Signs the certificate of a server with these host names and addresses. It is valid around the time `now`.
     ///
     /// # Errors
     /// When a name is not ASCII, or the system has no random numbers.
-    pub fn issue_to_server(&self, names: &[String]) -> Result<Issued, String> {
+    pub fn issue_to_server(&self, names: &[String], now: SystemTime) -> Result<Issued, String> {
         let params = CertificateParams::new([names, &[ANY_SERVER.to_owned()]].concat());
-        self.issue(params.map_err(|error| error.to_string())?, "Muster server", ServerAuth, SERVER_DAYS)
+        self.issue(params.map_err(|error| error.to_string())?, "Muster server", ServerAuth, now, SERVER_DAYS)
     }
 
     /// Signs the certificate of a profile. It is valid while the user has this generation.
@@ -80,11 +80,11 @@ impl Authority {
     pub fn issue_to_user(&self, user: &str, generation: &str) -> Result<Issued, String> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{GENERATION}{generation}"));
-        self.issue(params, user, ClientAuth, PROFILE_DAYS)
+        self.issue(params, user, ClientAuth, SystemTime::now(), PROFILE_DAYS)
     }
 
     pub(crate) fn issue_to_root(&self) -> Result<Issued, String> {
-        self.issue(CertificateParams::default(), ROOT, ClientAuth, 1)
+        self.issue(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), 1)
     }
 
     fn issue(
@@ -92,14 +92,15 @@ impl Authority {
         mut params: CertificateParams,
         name: &str,
         purpose: ExtendedKeyUsagePurpose,
+        now: SystemTime,
         days: u32,
     ) -> Result<Issued, String> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![purpose];
         params.use_authority_key_identifier_extension = true;
-        params.not_before = (SystemTime::now() - DAY).into();
-        params.not_after = (SystemTime::now() + days * DAY).into();
+        params.not_before = (now - DAY).into();
+        params.not_after = (now + days * DAY).into();
         let sign = |key| Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?, key });
         KeyPair::generate().and_then(sign).map_err(|error| error.to_string())
     }

@@ -163,8 +163,8 @@ impl Gate {
     pub(super) fn new(keyspace: Arc<Keyspace>, tls: Option<Tls>) -> Self {
         Self {
             users: keyspace.users(),
+            logins: Logins::new(tls.as_ref().and_then(Tls::secret).cloned(), keyspace.clock().clone()),
             keyspace,
-            logins: Logins::new(tls.as_ref().and_then(Tls::secret).cloned()),
             guesses: Guesses::default(),
             failures: AtomicU64::new(0),
             tls,

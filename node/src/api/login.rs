@@ -25,6 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::gate::Denial;
+use crate::clock::ClusterClock;
 use crate::model::Author;
 use crate::model::users::{MAX_COST, Users, fingerprint};
 
@@ -54,6 +55,7 @@ pub(super) struct Logins {
     remembered: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
     pepper: hmac::Key,
     secret: Option<SecretFile>,
+    clock: Arc<ClusterClock>,
     /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
     threads: Arc<Semaphore>,
     thread_count: usize,
@@ -76,10 +78,11 @@ impl Login {
 }
 
 impl Logins {
-    pub(super) fn new(secret: Option<SecretFile>) -> Self {
+    pub(super) fn new(secret: Option<SecretFile>, clock: Arc<ClusterClock>) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).max(1));
         Self {
             secret,
+            clock,
             remembered: Mutex::default(),
             pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
             threads: Arc::new(Semaphore::new(threads)),
@@ -128,7 +131,7 @@ impl Logins {
 
     /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.
     pub(super) fn token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
-        let end = (world::wall_clock() + ttl).as_secs() << 1 | u64::from(slides);
+        let end = (self.clock.now() + ttl).as_secs() << 1 | u64::from(slides);
         let claim = [&end.to_be_bytes(), login.name.as_bytes()].concat();
         let signature = hmac::sign(&self.token_keys(&login.signer)[0], &claim);
         format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
@@ -159,7 +162,7 @@ impl Logins {
         self.token_keys(&signer).iter().find(|key| hmac::verify(key, &claim, &signature).is_ok())?;
         let expires = end >> 1;
         let slides = end & 1 == 1;
-        if world::wall_clock().as_secs() > expires {
+        if self.clock.now().as_secs() > expires {
             return None;
         }
         let login = Login { name: name.into(), signer, has_password: false };
@@ -283,13 +286,13 @@ mod tests {
     fn the_users_of_a_backup_alone_sign_no_token() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, muster_secret::Secrets::generate(false).unwrap().to_text()).unwrap();
-        let node = Logins::new(Some(SecretFile::open(file.path()).unwrap()));
+        let node = Logins::new(Some(SecretFile::open(file.path()).unwrap()), Arc::default());
         let secrets = Secrets::new(None);
         let login = Login { name: "ann".into(), signer: secrets.signer, has_password: true };
         let users = Users::default().changed(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
         let accepts =
             |from: &Logins| node.check_token(from.token(&login, REMEMBERED, false).as_bytes(), &users).is_some();
         assert!(accepts(&node));
-        assert!(!accepts(&Logins::new(None)));
+        assert!(!accepts(&Logins::new(None, Arc::default())));
     }
 }

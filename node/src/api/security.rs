@@ -5,7 +5,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use muster_api::cluster::Security;
 use muster_api::users::ROOT;
-use muster_cluster::world;
 use muster_listener::Tls;
 use tokio::sync::watch;
 
@@ -63,6 +62,7 @@ pub(super) fn status(app: &AppState) -> Security {
         encrypts_clients: tls.is_some_and(Tls::is_required),
         encrypts_peers: !keys.takes_plain(),
         secrets: keys.entries().iter().filter(|_| app.gate.has_secret()).map(|key| key.name().to_string()).collect(),
-        certificate_seconds_left: expiry.map(|expiry| expiry.as_secs() as i64 - world::wall_clock().as_secs() as i64),
+        certificate_seconds_left: expiry
+            .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
     }
 }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use muster_listener::{Outgoing, Tls};
 use tokio::sync::Semaphore;
@@ -85,6 +85,10 @@ impl AppState {
 
     pub(crate) fn new(admin: Arc<Admin>, tls: Option<Tls>, flags: &Flags) -> Self {
         let keyspace = admin.keyspace.clone();
+        if let Some(tls) = &tls {
+            let clock = keyspace.clock().clone();
+            tls.set_clock(move || UNIX_EPOCH + clock.now());
+        }
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
         let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use muster_cluster::world;
 use uuid::Uuid;
 
 use super::intake::Intake;
@@ -24,7 +23,7 @@ impl Replication {
         if hello.cluster_id != Some(own) {
             let replaced = hello.cluster_id.and_then(|theirs| {
                 let began = settings::replaced_at(&self.view.configuration.borrow(), theirs)?;
-                Some(Welcome::Replaced { by: own, ago: world::wall_clock().as_secs().saturating_sub(began) })
+                Some(Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(began) })
             });
             return replaced.unwrap_or(Welcome::OtherCluster(own));
         }

@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::raft::AppendEntriesRequest;
@@ -400,7 +399,7 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
     }
     let applied = context.progress.borrow().stamp_ms;
     let upgrades = prepend_upgrades(context, &mut writes)?;
-    let time = world::wall_clock();
+    let time = view.clock.now();
     let notes_time = *context.noted_time.lock() != (term, time.as_secs()) && view.version() >= ClusterVersion::V3_8;
     if notes_time {
         writes.insert(upgrades, ClusterOperation::NoteTime(time.as_secs()).into());

@@ -237,6 +237,7 @@ impl Admin {
             disk: self.disk(),
             network: self.links(&roster),
             security: None,
+            time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().keys(),
         }
     }
@@ -387,11 +388,12 @@ impl Admin {
         let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
         let revision = reader.revision();
         let cluster = self.view.cluster_id();
+        let now = self.view.clock.now();
         // One piece waits, so the node reads as fast as the client does.
         let (pieces, mut written) = mpsc::channel(1);
         tokio::spawn(async move {
             let _turn = turn;
-            if let Err(error) = backup::write(reader, ring, cluster, pieces.clone()).await
+            if let Err(error) = backup::write(reader, ring, cluster, now, pieces.clone()).await
                 && !pieces.is_closed()
             {
                 log::warn!("a backup has failed: {error}");

@@ -5,6 +5,7 @@
 
 use std::io::{self, Read};
 use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summary, read_frame};
@@ -20,7 +21,7 @@ use uuid::Uuid;
 
 use crate::model::ReadError;
 use crate::model::backup::Item;
-use crate::service::ring::{RingError, RingScan, clock};
+use crate::service::ring::{RingError, RingScan};
 use crate::storage::state::Reader;
 
 /// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
@@ -53,10 +54,11 @@ pub(crate) async fn write(
     reader: Reader,
     ring: Option<RingScan>,
     cluster: Option<Uuid>,
+    now: Duration,
     pieces: Pieces,
 ) -> Result<(), ReadError> {
     let revision = reader.revision();
-    let made = world::wall_clock().as_secs();
+    let made = now.as_secs();
     let mut pending = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
     append(&BackupHeader { cluster, revision, made }, &mut pending)?;
     let summary = Summary { cluster, made, revision, ..Summary::default() };
@@ -131,9 +133,9 @@ impl BackupWriter {
     }
 }
 
-/// `None`: the key has no value left. A delete beside a value stays, because it may hide that value.
-fn ring_record(key: Bytes, mut record: Record) -> Option<RingRecord> {
-    record.expire(clock());
+/// `None`: the key has no value left. A delete beside a value stays, because it may hide that value. A value stays with
+/// its expiry even if that has passed, so that no clock can thin out a backup.
+fn ring_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,
         content_type: metadata.content_type,

@@ -12,7 +12,7 @@ use muster_api::quantity::Span;
 use muster_api::usage::{KeyGroup, MAX_ROWS, Stored, Usage};
 
 use super::kv::Keyspace;
-use super::ring::{Ring, RingError, clock};
+use super::ring::{Ring, RingError};
 use crate::model::keys::KeySet;
 use crate::model::tally::{Amount, Tally, folder_ends};
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
@@ -62,7 +62,7 @@ impl UsageCounter {
         let mut scan = ring.scan().await?;
         while let Some(page) = scan.next_page().await? {
             for (key, mut record) in page {
-                record.expire(clock());
+                record.expire(ring.now());
                 if record.is_present() && keys.contains(&key) {
                     let values = record.versions().iter().flat_map(|version| &version.value);
                     self.add(&key, values.map(|value| value.len()).sum());

@@ -9,7 +9,7 @@
 //! The checksum covers the lines before it. A file without these two lines is valid too, so people can edit an export.
 
 use std::io::{self, BufRead, Read, Write};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use muster_client::api::Key;
 use muster_client::api::backup::MAX_FRAME;
@@ -17,6 +17,8 @@ use muster_client::api::kv::Value;
 use muster_client::api::lease::{MAX_TTL, MIN_TTL};
 use muster_client::api::users::Space;
 use serde::{Deserialize, Serialize};
+
+use super::clock::ClusterClock;
 
 const FORMAT: u32 = 1;
 /// Room for the largest key with all its siblings, in base64.
@@ -64,26 +66,21 @@ impl KeyLine {
         self.siblings.iter().chain([&self.latest])
     }
 
-    pub(crate) fn has_expired(&self) -> bool {
-        self.siblings.is_empty() && self.latest.has_expired()
+    pub(crate) fn has_expired(&self, clock: ClusterClock) -> bool {
+        self.siblings.is_empty() && self.latest.has_expired(clock)
     }
 }
 
 impl Content {
-    pub(crate) fn has_expired(&self) -> bool {
-        self.expires_ms.is_some_and(|expires| expires <= expiry_in(Duration::ZERO))
+    pub(crate) fn has_expired(&self, clock: ClusterClock) -> bool {
+        self.expires_ms.is_some_and(|expires| expires <= clock.now_ms())
     }
 
     /// The time that is left, within the limits of a write. A lease of etcd's API may be longer.
-    pub(crate) fn ttl(&self) -> Option<Duration> {
-        let left = Duration::from_millis(self.expires_ms?.saturating_sub(expiry_in(Duration::ZERO)));
+    pub(crate) fn ttl(&self, clock: ClusterClock) -> Option<Duration> {
+        let left = Duration::from_millis(self.expires_ms?.saturating_sub(clock.now_ms()));
         Some(left.clamp(MIN_TTL, MAX_TTL))
     }
-}
-
-/// The [`Content::expires_ms`] of a value that has this time left.
-pub(super) fn expiry_in(ttl: Duration) -> u64 {
-    (UNIX_EPOCH.elapsed().unwrap_or_default() + ttl).as_millis() as u64
 }
 
 /// Writes an export.

@@ -1,5 +1,6 @@
 //! `muster export`
 
+pub(crate) mod clock;
 pub(crate) mod lines;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,8 +8,9 @@ use std::io::{self, BufWriter, IsTerminal, Stdout};
 use std::time::Duration;
 
 use clap::Args;
+use clock::ClusterClock;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lines::{Content, KeyLine, LineWriter, expiry_in};
+use lines::{Content, KeyLine, LineWriter};
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
@@ -60,6 +62,7 @@ impl Export {
     }
 
     async fn add_kv(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
+        let clock = ClusterClock::read(client).await?;
         let mut pages = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
         if let Some(revision) = self.as_of.revision(client).await? {
             pages = pages.revision(revision);
@@ -70,7 +73,7 @@ impl Export {
             // No client could release the copy of a lock.
             page.retain(|entry| lock_of(entry.key.as_bytes(), entry.lease).is_none());
             let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
-            let ends = stream::iter(leases).map(|lease| end_of(client, lease)).buffered(AT_ONCE);
+            let ends = stream::iter(leases).map(|lease| end_of(client, lease, clock)).buffered(AT_ONCE);
             let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
             for Entry { key, value, content_type, lease, .. } in page {
                 let latest = Content { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
@@ -83,6 +86,7 @@ impl Export {
     async fn add_ring(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
         let prefix = self.prefix.to_str().map_err(Error::from)?;
         let mut progress = Progress::of_keys("exporting", None);
+        let clock = ClusterClock::read(client).await?;
         let mut after = None;
         loop {
             let page = client.ring().keys(prefix, after.as_deref()).await?;
@@ -93,7 +97,7 @@ impl Export {
             }
             let mut reads = stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(AT_ONCE);
             while let Some(siblings) = reads.try_next().await? {
-                if let Some(line) = ring_line(siblings) {
+                if let Some(line) = ring_line(siblings, clock) {
                     file.add(&line)?;
                 }
                 progress.advance(1);
@@ -107,18 +111,18 @@ impl Export {
 }
 
 /// When a lease ends unless it is renewed.
-async fn end_of(client: &Client, lease: LeaseId) -> Result<(LeaseId, u64), Error> {
+async fn end_of(client: &Client, lease: LeaseId, clock: ClusterClock) -> Result<(LeaseId, u64), Error> {
     let remaining_ms = client.lease_info(lease, None).await?.map_or(0, |info| info.remaining_ms);
-    Ok((lease, expiry_in(Duration::from_millis(remaining_ms))))
+    Ok((lease, clock.expiry_in(Duration::from_millis(remaining_ms))))
 }
 
 /// `None`: the key was deleted after it was listed.
-fn ring_line(latest_first: Vec<RingEntry>) -> Option<KeyLine> {
+fn ring_line(latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
     let key = Key::from(&latest_first.iter().find(|entry| entry.value.is_some())?.key);
     let content = |RingEntry { value, content_type, ttl, .. }| Content {
         value: value.map(Value),
         content_type,
-        expires_ms: ttl.map(expiry_in),
+        expires_ms: ttl.map(|ttl| clock.expiry_in(ttl)),
     };
     let mut siblings: Vec<Content> = latest_first.into_iter().rev().map(content).collect();
     Some(KeyLine { key, latest: siblings.pop()?, siblings })

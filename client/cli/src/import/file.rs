@@ -23,6 +23,7 @@ use serde_json::json;
 use crate::backup;
 use crate::batch::{Batch, KeyWrite};
 use crate::export::AT_ONCE;
+use crate::export::clock::ClusterClock;
 use crate::export::lines::{Content, KeyLine, LineReader};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -51,21 +52,23 @@ struct Checked {
 /// `to_ring` overrides the keyspace of the file.
 pub(super) async fn run(client: &Client, path: &Path, to_ring: bool, format: Format) -> Result<(), Failure> {
     let refused = |error| Failure::of_file(path, &error).after("nothing was written");
-    let Checked { keyspace, keys, largest, rest } = open(path, to_ring).and_then(Source::check).map_err(refused)?;
+    let source = open(path, to_ring).map_err(refused)?;
+    let clock = ClusterClock::read(client).await?;
+    let Checked { keyspace, keys, largest, rest } = source.check(clock).map_err(refused)?;
     let mut progress = Progress::of_keys("importing", Some(keys));
     progress.advance(usize::from(largest.is_some()));
     // Each sibling takes a write of its own, so a refused sibling may follow one that was written.
     let has_siblings = largest.as_ref().is_some_and(|line| !line.siblings.is_empty());
-    let written = write(client, keyspace, largest.into_iter().map(Ok)).await;
+    let written = write(client, keyspace, largest.into_iter().map(Ok), clock).await;
     written.map_err(|failure| if has_siblings { failure.after(INCOMPLETE) } else { failure })?;
     let mut expired = 0;
     let lines = rest.filter(|line| {
-        let has_expired = line.as_ref().is_ok_and(KeyLine::has_expired);
+        let has_expired = line.as_ref().is_ok_and(|line| line.has_expired(clock));
         expired += usize::from(has_expired);
         progress.advance(1);
         !has_expired
     });
-    let written = write(client, keyspace, lines).await;
+    let written = write(client, keyspace, lines, clock).await;
     drop(progress);
     written.map_err(|failure| failure.after(INCOMPLETE))?;
     let imported = (keys as usize).saturating_sub(expired);
@@ -110,7 +113,7 @@ fn spool(stream: impl io::Read) -> io::Result<File> {
 }
 
 impl Source {
-    fn check(self) -> io::Result<Checked> {
+    fn check(self, clock: ClusterClock) -> io::Result<Checked> {
         let mut progress = Progress::of_keys("checking", None);
         let mut keys = 0;
         let mut largest = None;
@@ -121,7 +124,7 @@ impl Source {
             progress.advance(1);
             let invalid = |why| io::Error::other(format!("its key number {keys} is invalid: {why}"));
             check_line(&line, self.keyspace).map_err(invalid)?;
-            if size(&line) > largest.as_ref().map_or(0, size) {
+            if size(&line, clock) > largest.as_ref().map_or(0, |largest| size(largest, clock)) {
                 largest = Some(line);
                 largest_number = keys;
             }
@@ -153,8 +156,8 @@ impl Source {
 }
 
 /// The bytes of the largest value that an import writes for a key.
-fn size(line: &KeyLine) -> usize {
-    let written = line.contents().filter(|content| !content.has_expired());
+fn size(line: &KeyLine, clock: ClusterClock) -> usize {
+    let written = line.contents().filter(|content| !content.has_expired(clock));
     written.filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
 }
 
@@ -182,18 +185,23 @@ async fn write(
     client: &Client,
     keyspace: Space,
     lines: impl Iterator<Item = io::Result<KeyLine>>,
+    clock: ClusterClock,
 ) -> Result<(), Failure> {
     match keyspace {
-        Space::Kv => write_to_kv(client, lines).await,
-        Space::Ring => write_to_ring(client, lines).await,
+        Space::Kv => write_to_kv(client, lines, clock).await,
+        Space::Ring => write_to_ring(client, lines, clock).await,
     }
 }
 
-async fn write_to_kv(client: &Client, lines: impl Iterator<Item = io::Result<KeyLine>>) -> Result<(), Failure> {
+async fn write_to_kv(
+    client: &Client,
+    lines: impl Iterator<Item = io::Result<KeyLine>>,
+    clock: ClusterClock,
+) -> Result<(), Failure> {
     let mut batch = Batch::default();
     for line in lines {
         let KeyLine { key, latest, .. } = line?;
-        let ttl = latest.ttl().map(Span);
+        let ttl = latest.ttl(clock).map(Span);
         let put =
             Put { key: key.clone(), value: latest.value, content_type: latest.content_type, ttl, ..Put::default() };
         batch.push(KeyWrite { key, condition: None, put: Some(put) });
@@ -206,7 +214,11 @@ async fn write_to_kv(client: &Client, lines: impl Iterator<Item = io::Result<Key
 }
 
 /// Writes several keys at once, but the lines of one key in their order.
-async fn write_to_ring(client: &Client, lines: impl Iterator<Item = io::Result<KeyLine>>) -> Result<(), Failure> {
+async fn write_to_ring(
+    client: &Client,
+    lines: impl Iterator<Item = io::Result<KeyLine>>,
+    clock: ClusterClock,
+) -> Result<(), Failure> {
     let mut writes = FuturesUnordered::new();
     let mut keys_in_flight = BTreeSet::new();
     for line in lines {
@@ -219,7 +231,7 @@ async fn write_to_ring(client: &Client, lines: impl Iterator<Item = io::Result<K
         let key = line.key.clone();
         keys_in_flight.insert(key.clone());
         writes.push(async move {
-            match write_siblings(client, line).await {
+            match write_siblings(client, line, clock).await {
                 Ok(()) => Ok(key),
                 Err(error) => Err(Failure::from(error).after(&format!("it stopped at the key {key:?}"))),
             }
@@ -230,13 +242,19 @@ async fn write_to_ring(client: &Client, lines: impl Iterator<Item = io::Result<K
 }
 
 /// The oldest sibling replaces all values of the key, and the others replace none. So an import can be repeated.
-async fn write_siblings(client: &Client, KeyLine { key, latest, siblings }: KeyLine) -> Result<(), Error> {
+async fn write_siblings(
+    client: &Client,
+    KeyLine { key, latest, siblings }: KeyLine,
+    clock: ClusterClock,
+) -> Result<(), Error> {
     let key = key.to_str()?;
     for (index, content) in siblings.into_iter().chain([latest]).enumerate() {
         let mut write = client.ring().delete(key);
-        if let Some(Value(value)) = content.value.clone().filter(|_| !content.has_expired()) {
+        if let Some(Value(value)) = content.value.clone()
+            && !content.has_expired(clock)
+        {
             write = client.ring().put(key, value);
-            if let Some(ttl) = content.ttl() {
+            if let Some(ttl) = content.ttl(clock) {
                 write = write.ttl(ttl);
             }
             if let Some(content_type) = content.content_type {

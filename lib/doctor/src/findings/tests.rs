@@ -45,6 +45,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         voter_failures_tolerated: None,
         health: Vec::new(),
         security: None,
+        time_ms: None,
         keys: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),

@@ -57,7 +57,9 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
 /// The header `Authorization`. No mutation of a token is valid without the secret that signed it.
 pub(crate) fn credentials(bytes: &[u8]) {
     let user = UserChange::AddUser("alice".to_owned(), Secrets { hash: None, signer: [7; 32] });
-    assert!(Logins::new(None).check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none());
+    assert!(
+        Logins::new(None, Default::default()).check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none()
+    );
     let _ = (login::basic(bytes), login::given_hash(&String::from_utf8_lossy(bytes)));
 }
 

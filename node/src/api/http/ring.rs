@@ -15,7 +15,7 @@ use muster_api::users::{Access, Space};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::record::{milliseconds, timestamp};
+use muster_ring_core::record::milliseconds;
 use muster_ring_core::{Metadata, Seen, Version};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -27,7 +27,7 @@ use super::openapi::{params, responses::*};
 use super::query::{Query, bad};
 use super::{answer, body, idempotency, lease};
 use crate::api::AppState;
-use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest, clock};
+use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -72,7 +72,11 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
             // Checked before the values are copied, and encoded as longer text.
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             app.outgoing.has_room(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
-            let response = if prefers_parts(request) { parts(versions) } else { as_json(versions, context.clone()) };
+            let response = if prefers_parts(request) {
+                parts(versions)
+            } else {
+                as_json(versions, context.clone(), app.ring.now())
+            };
             answer::counted(response, request, &app.outgoing)?
         }
         [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, siblings @ ..] => {
@@ -88,11 +92,11 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     Ok(response)
 }
 
-fn as_json(versions: &[Version], context: String) -> HttpResponse {
+fn as_json(versions: &[Version], context: String, now: u64) -> HttpResponse {
     let sibling = |version: &Version| Sibling {
         value: version.value.as_ref().map(|value| STANDARD.encode(value)),
         content_type: version.metadata.content_type.clone(),
-        ttl_ms: version.metadata.expires.map(|expires| milliseconds(expires.saturating_sub(clock()))),
+        ttl_ms: version.metadata.expires.map(|expires| milliseconds(expires.saturating_sub(now))),
     };
     answer::ok(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
 }
@@ -200,7 +204,10 @@ pub(super) async fn put(
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     allowed(app, request, raw_key, Access::Write)?;
-    let expires = ttl.map(|ttl| clock().saturating_add(timestamp(ttl)));
+    let expires = match ttl {
+        Some(ttl_ms) => Some(app.ring.expiry(ttl_ms, options.timeout).await?),
+        None => None,
+    };
     write(app, key, Some(value), Metadata { content_type, expires }, options).await
 }
 

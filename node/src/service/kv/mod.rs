@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
+use crate::clock::ClusterClock;
 use crate::model::users::Users;
 use crate::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
@@ -117,6 +118,11 @@ impl Keyspace {
     /// The leader, if this node has heard it lately.
     pub fn leader(&self) -> Option<Uuid> {
         self.view.leader()
+    }
+
+    /// The cluster's wall-clock time.
+    pub(crate) fn clock(&self) -> &Arc<ClusterClock> {
+        &self.view.clock
     }
 
     /// Follows the users and roles.
@@ -293,7 +299,7 @@ async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
         if view.all_know(ClusterVersion::NEWEST) {
             let raise = ClusterOperation::RaiseVersion(ClusterVersion::NEWEST);
             // Without this time, the first write of an idle cluster could not be reverted by time.
-            let time = ClusterOperation::NoteTime(world::wall_clock().as_secs());
+            let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
             // The next turn retries if this fails.
             let _: Result<_, _> =
                 proposer.propose_here(vec![raise.into(), time.into()], Instant::now() + VERSION_TIMEOUT).await;

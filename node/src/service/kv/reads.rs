@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::time::Time;
-use muster_cluster::world;
 use tokio::time::{Instant, timeout_at};
 
 use super::Keyspace;
@@ -74,7 +73,7 @@ impl Keyspace {
 
     /// The last revision before a time. The read is linearizable, because a node that is behind may lack that revision.
     pub async fn revision_at(&self, time: Time, timeout: Duration) -> Result<u64, ReadError> {
-        let now = world::wall_clock();
+        let now = self.view.clock.now();
         let second = time.second(now);
         if second > now.as_secs() {
             return Err(UnknownTime::Future.into());

@@ -12,8 +12,6 @@ use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::{Actor, HashRange, Layout, NodeNumber};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::clock;
-
 /// The actors of this node, and the clock that they share.
 pub(super) struct Actors {
     ranges: Vec<RangeActor>,
@@ -34,9 +32,9 @@ impl Actors {
         Self { ranges: ranges.collect(), last_timestamp: AtomicU64::new(0) }
     }
 
-    /// A timestamp above all earlier ones of this node.
-    pub(super) fn timestamp(&self, layout: &Layout) -> u64 {
-        let next = |last: u64| clock().max(layout.horizon).max(last) + 1;
+    /// A timestamp above all earlier ones of this node. `now` is the cluster's time, as a timestamp.
+    pub(super) fn timestamp(&self, layout: &Layout, now: u64) -> u64 {
+        let next = |last: u64| now.max(layout.horizon).max(last) + 1;
         let last = self.last_timestamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         last.map_or_else(next, next)
     }

@@ -14,7 +14,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-use super::clock;
 use super::hints::Hints;
 use super::metrics::RingMetrics;
 use super::planner::Planner;
@@ -68,7 +67,7 @@ impl Coordinator {
     pub(super) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
         let mut result = self.ask_owners(request).await;
         if let Ok(found) = &mut result {
-            found.record.expire(clock());
+            found.record.expire(self.shared.now());
         }
         self.metrics.answered(&result);
         result
@@ -229,7 +228,7 @@ impl Coordinator {
             id: change.id,
             is_repeated: change.sent_before.is_some(),
             actor: self.shared.replica.actors.of(me, key.hash()),
-            now: self.shared.replica.actors.timestamp(&layout),
+            now: self.shared.replica.actors.timestamp(&layout, self.shared.now()),
             seen: change.seen,
             value: change.value,
             metadata: change.metadata,

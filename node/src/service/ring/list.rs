@@ -18,10 +18,10 @@ use muster_ring_core::{HashRange, Layout, NodeNumber};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::CALL_TIMEOUT;
 use super::coordinator::Coordinator;
 use super::shared::RingShared;
 use super::wire::{KeysQuery, RingAnswer, RingCall, RingRequest};
-use super::{CALL_TIMEOUT, clock};
 use crate::storage::state::StateError;
 
 /// How often the owners of a slot are asked. Each silent owner and each step of a move can cost a round.
@@ -197,7 +197,7 @@ pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAn
     let slots = slots.iter().copied().collect::<BTreeSet<_>>();
     let wanted = slots.clone();
     let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
-    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, clock(), owns).await?;
+    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.now(), owns).await?;
     // The node may have removed records meanwhile. After a split, the numbers name other slots.
     let now = shared.layout();
     let is_unchanged =

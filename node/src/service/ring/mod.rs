@@ -39,8 +39,6 @@ mod wire;
 use std::time::Duration;
 
 pub(crate) use list::Keys;
-use muster_cluster::world;
-use muster_ring_core::record::timestamp;
 pub(crate) use scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};
 #[cfg(simulated)]
@@ -54,8 +52,3 @@ pub(crate) const COPIES: usize = 3;
 
 /// How long another node may take to answer one request. The other owners are asked at the same time.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// This machine's clock, as a timestamp.
-pub(crate) fn clock() -> u64 {
-    timestamp(world::wall_clock().as_millis() as u64)
-}

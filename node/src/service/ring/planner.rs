@@ -19,7 +19,7 @@ use super::mover::Mover;
 use super::repairer::Repairer;
 use super::shared::RingShared;
 use super::wire::{RingAnswer, RingCall, RingError};
-use super::{CALL_TIMEOUT, COPIES, clock};
+use super::{CALL_TIMEOUT, COPIES};
 use crate::members::roster::Phase;
 use crate::model::{Author, settings};
 use crate::raft::HealthMonitor;
@@ -230,7 +230,7 @@ impl Planner {
         let layout = self.shared.layout();
         let version = layout.version;
         let filled = self.mover.filled();
-        let mut report = Report { version, filled, now: clock(), ..Report::default() };
+        let mut report = Report { version, filled, now: self.shared.now(), ..Report::default() };
         let Some(me) = layout.number(self.shared.me) else { return Ok(report) };
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
         let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
@@ -285,7 +285,7 @@ impl Planner {
             copies: COPIES,
             names: wanted.keys().map(|id| (*id, self.shared.view.name(*id))).collect(),
             wanted,
-            now: clock(),
+            now: self.shared.now(),
             ..Outlook::default()
         }
     }

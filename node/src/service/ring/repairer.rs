@@ -16,19 +16,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::world;
+use muster_ring_core::quorum::majority;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
 use tokio::time::sleep;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::CALL_TIMEOUT;
 use super::hints::Hints;
 use super::metrics::RingMetrics;
 use super::mover::Mover;
 use super::shared::RingShared;
 use super::throttle::{MIN_COST, cost};
 use super::wire::{RingAnswer, RingCall};
-use super::{CALL_TIMEOUT, clock};
 use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
 
@@ -88,8 +89,8 @@ impl Repairer {
             return Ok(());
         }
         let store = self.shared.replica.store().await?;
-        if store.next_expiry().await?.is_some_and(|expiry| expiry < clock())
-            && let Some(now) = self.slowest_clock(peers.iter().map(|(_, member)| member.id).collect()).await
+        if store.next_expiry().await?.is_some_and(|expiry| expiry < self.shared.now())
+            && let Some(now) = self.agreed_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
         {
             store.expire(now).await?;
         }
@@ -98,7 +99,7 @@ impl Repairer {
         store.forget_deletes(super::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
         // After a start, this counts the records.
         store.digests((0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
-        let began = self.shared.replica.actors.timestamp(&layout);
+        let began = self.shared.replica.actors.timestamp(&layout, self.shared.now());
         self.shared.replica.actors.finish_writes().await;
         sleep(ARRIVAL_DELAY).await;
         let mut is_complete = self.mover.handed_off() == layout.version;
@@ -126,20 +127,22 @@ impl Repairer {
         Ok(())
     }
 
-    /// The earliest time on the clocks of this node and its peers, so that one wrong clock destroys no value. `None`: no
-    /// peer has answered.
-    async fn slowest_clock(&self, peers: Vec<Uuid>) -> Option<u64> {
-        let ask = async |id: &Uuid| match self
-            .shared
-            .calls
-            .call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT)
-            .await
-        {
-            Ok(RingAnswer::Report(report)) => Some(report.now),
-            _ => None,
-        };
-        let clocks: Vec<u64> = join_all(peers.iter().map(ask)).await.into_iter().flatten().collect();
-        (peers.is_empty() || !clocks.is_empty()).then(|| clocks.into_iter().fold(clock(), u64::min))
+    /// The latest time that this node and a majority of all these nodes have reached. So a wrong clock neither destroys a
+    /// value nor keeps the other nodes from freeing it. `None`: no majority has answered.
+    ///
+    /// This asks the peers, because the health monitor may not know the offset, for example beside nodes of release 3.8.
+    async fn agreed_time(&self, peers: &[Uuid]) -> Option<u64> {
+        let reports =
+            peers.iter().map(|id| self.shared.calls.call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT));
+        let mut clocks = Vec::new();
+        for response in join_all(reports).await {
+            if let Ok(RingAnswer::Report(report)) = response {
+                clocks.push(report.now);
+            }
+        }
+        let own = self.shared.now();
+        clocks.push(own);
+        reached_by_majority(clocks, peers.len() + 1).map(|agreed| agreed.min(own))
     }
 
     /// Sends missed writes to the owners that are back, until the node stops.
@@ -210,7 +213,7 @@ impl Repairer {
             keys: self.shared.replica.records(),
             repaired: self.metrics.repaired(),
             hints: self.hints.count(),
-            compared_ms: (compared > 0).then(|| milliseconds(clock().saturating_sub(compared))),
+            compared_ms: (compared > 0).then(|| milliseconds(self.shared.now().saturating_sub(compared))),
         }
     }
 }
@@ -298,7 +301,7 @@ impl Comparison<'_> {
         };
         self.shared.throttle.spend(cost(&name, &theirs)).await;
         // This node may have forgotten the record already.
-        theirs.expire(self.layout.horizon.min(clock()));
+        theirs.expire(self.layout.horizon.min(self.shared.now()));
         self.store.load(key).await?;
         let before = self.store.latest(key)?;
         let merging = {
@@ -332,4 +335,24 @@ fn common(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange>
 
 fn digest_of(digests: &[u64]) -> u64 {
     xxh3_64(&digests.iter().flat_map(|digest| digest.to_le_bytes()).collect::<Vec<u8>>())
+}
+
+/// The latest time that a majority of so many `nodes` has reached, by the `clocks` of those that answered.
+fn reached_by_majority(mut clocks: Vec<u64>, nodes: usize) -> Option<u64> {
+    clocks.sort_unstable();
+    clocks.into_iter().nth_back(majority(nodes) - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minority_of_clocks_neither_advances_nor_delays_expiry() {
+        assert_eq!(reached_by_majority(vec![50, 900, 51], 3), Some(51));
+        assert_eq!(reached_by_majority(vec![50, 1, 51], 3), Some(50));
+        assert_eq!(reached_by_majority(vec![900, 50], 3), Some(50));
+        assert_eq!(reached_by_majority(vec![900, 900], 5), None);
+        assert_eq!(reached_by_majority(vec![50], 1), Some(50));
+    }
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_api::ring::Repair;
-use muster_cluster::world;
 use muster_common::metrics::Page;
-use muster_ring_core::record::milliseconds;
+use muster_ring_core::record::{milliseconds, timestamp};
 use muster_ring_core::{Layout, Member, NodeNumber, Record, Version};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -114,7 +113,36 @@ impl Ring {
     /// Reads or writes a key, see [`Coordinator::request`].
     pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
         let _phase = trace::enter(Phase::Owners);
+        self.wait_for_clock_check(request.timeout).await;
         self.coordinator.request(request).await
+    }
+
+    /// The cluster's time, as a timestamp.
+    pub(crate) fn now(&self) -> u64 {
+        self.shared.now()
+    }
+
+    /// The timestamp at which a value expires that is written now with a TTL in milliseconds.
+    ///
+    /// # Errors
+    /// When this machine's clock is far from the majority's. Another node may take the write.
+    pub(crate) async fn expiry(&self, ttl_ms: u64, timeout: Duration) -> Result<u64, RingError> {
+        self.wait_for_clock_check(timeout).await;
+        if let Some(skew) = self.shared.view.clock.skew() {
+            let name = self.shared.view.name(self.shared.me);
+            return Err(RingError::NotReady(format!(
+                "the clock of node {name} is {skew} the cluster's, so it refuses writes with a TTL; use another node, \
+                 and correct that clock"
+            )));
+        }
+        Ok(self.now().saturating_add(timestamp(ttl_ms)))
+    }
+
+    /// Right after a start, waits for up to a quarter of a request's timeout until this node has checked its clock.
+    async fn wait_for_clock_check(&self, timeout: Duration) {
+        if self.shared.is_clock_unchecked() {
+            Box::pin(self.shared.view.clock.wait_for_first_measurement(timeout / 4)).await;
+        }
     }
 
     /// The context for a client that knows these versions. Until all nodes run release 3.6, it covers all versions,
@@ -166,6 +194,11 @@ impl Ring {
             RingCall::Versions { range, digest } => self.repairer.versions(range, digest).await,
             RingCall::Keys(query) => list::keys(&self.shared, query).await,
             RingCall::Report { settled } => self.planner.report(settled).await.map(RingAnswer::Report),
+            // A timestamp from the future would raise all later timestamps of this node, so the next owner takes the write.
+            RingCall::Forward(request, _) if request.change.is_some() && self.shared.is_clock_unchecked() => {
+                let name = self.shared.view.name(self.shared.me);
+                Ok(RingAnswer::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
+            }
             RingCall::Forward(request, this_try) => {
                 Ok(RingAnswer::Done(Box::pin(self.coordinator.coordinate(request, this_try)).await))
             }
@@ -238,7 +271,9 @@ impl Ring {
     pub(crate) async fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
         let Some(store) = self.shared.replica.opened() else { return Ok(None) };
         let oldest = store.oldest_tombstone().await.map_err(|error| RingError::NotReady(error.0))?;
-        Ok(oldest.map(|timestamp| world::wall_clock().saturating_sub(Duration::from_millis(milliseconds(timestamp)))))
+        Ok(oldest.map(|timestamp| {
+            self.shared.view.clock.now().saturating_sub(Duration::from_millis(milliseconds(timestamp)))
+        }))
     }
 
     /// Asks a node for the state of its repair. `None`: it does not answer.

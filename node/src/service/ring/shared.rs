@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use muster_cluster::swim::MemberState;
+use muster_ring_core::record::timestamp;
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -13,6 +14,7 @@ use super::replica::Replica;
 use super::throttle::{Throttle, cost};
 use super::wire::{RingAnswer, RingCall, RingCalls};
 use crate::members::roster::Roster;
+use crate::model::ClusterVersion;
 use crate::raft::ClusterView;
 use crate::storage::ring::RingKey;
 
@@ -31,6 +33,17 @@ impl RingShared {
     /// The layout as this node knows it.
     pub(super) fn layout(&self) -> Arc<Layout> {
         self.layouts.current()
+    }
+
+    /// The cluster's time, as a timestamp.
+    pub(super) fn now(&self) -> u64 {
+        timestamp(self.view.clock.now().as_millis() as u64)
+    }
+
+    /// Whether this node has just started, and will soon learn whether its clock is right. Nodes of release 3.8 do not
+    /// report their clocks to the health monitor.
+    pub(super) fn is_clock_unchecked(&self) -> bool {
+        self.view.clock.awaits_first_measurement() && self.view.version() >= ClusterVersion::V4_0
     }
 
     /// Whether gossip sees a node alive. This only decides which node is asked first, or at all for now.

@@ -179,7 +179,8 @@ fn load(
     if with_ring && let Source::Backup { file, has_ring: true } = &mut source {
         let mut records = std::iter::from_fn(|| backup::read(file).transpose()).peekable();
         if records.peek().is_some() {
-            ring::load(&storage, cluster, node, &flags.name, records)?;
+            // The earlier time, because a timestamp from the future would outlast a correction of the clock.
+            ring::load(&storage, cluster, node, &flags.name, head.made.min(now.as_secs()), records)?;
             identity.set_has_ring(true)?;
         }
     }

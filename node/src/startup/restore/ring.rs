@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::LOADED;
 use crate::model::ClusterOperation;
-use crate::service::ring::{COPIES, clock};
+use crate::service::ring::COPIES;
 use crate::storage::ring::{RingKey, RingMember};
 use crate::storage::state::{StateChange, StateEntry};
 use crate::storage::{Position, Storage};
@@ -23,12 +23,13 @@ use crate::storage::{Position, Storage};
 const BATCH_BYTES: usize = 1 << 20;
 const MIN_RECORD_BYTES: usize = 1 << 10;
 
-/// Adds the ring to a storage that has the items of `/kv`.
+/// Adds the ring to a storage that has the items of `/kv`. Its values count as written at the second `made`.
 pub(super) fn load(
     storage: &Storage,
     cluster: Uuid,
     node: Uuid,
     name: &str,
+    made: u64,
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error>> {
     let outlook = Outlook {
@@ -48,7 +49,7 @@ pub(super) fn load(
         let mut bytes = 0;
         for record in records {
             let RingRecord { key, siblings } = record?;
-            let record = rewritten(siblings);
+            let record = rewritten(siblings, timestamp(made.saturating_mul(1_000)));
             bytes += MIN_RECORD_BYTES.max(record.size());
             merges.push(store.merge(RingKey::new(layout.hash(&key), &key), &record)?);
             if bytes >= BATCH_BYTES {
@@ -73,8 +74,7 @@ fn create_layout(storage: &Storage, outlook: &Outlook) -> Result<Arc<Layout>, Bo
 }
 
 /// Each sibling gets an actor that no node has. A merge has no limit for siblings, and neither had the backup.
-fn rewritten(siblings: Vec<RingSibling>) -> Record {
-    let now = clock();
+fn rewritten(siblings: Vec<RingSibling>, now: u64) -> Record {
     let mut all = Record::default();
     for (index, RingSibling { value, content_type, expires_ms }) in (0..).zip(siblings) {
         let mut one = Record::default();

@@ -1,0 +1,31 @@
+//! The cluster's wall-clock time, by which exports and imports convert between TTLs and expiry times.
+
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use muster_client::{Client, Error};
+
+/// The cluster's time, read once and advanced by the monotonic clock. This machine's wall clock may be wrong, or may jump.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterClock {
+    time_ms: u64,
+    read_at: Instant,
+}
+
+impl ClusterClock {
+    /// Asks a node for the time. Nodes before release 4.0 do not report it, so this machine's clock stands in.
+    pub(crate) async fn read(client: &Client) -> Result<Self, Error> {
+        let reported = client.status().await?.time_ms;
+        let time_ms = reported.unwrap_or_else(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+        Ok(Self { time_ms, read_at: Instant::now() })
+    }
+
+    /// Milliseconds since 1970.
+    pub(crate) fn now_ms(self) -> u64 {
+        self.expiry_in(Duration::ZERO)
+    }
+
+    /// When a value with this time left expires, in milliseconds since 1970.
+    pub(crate) fn expiry_in(self, ttl: Duration) -> u64 {
+        self.time_ms.saturating_add((self.read_at.elapsed() + ttl).as_millis() as u64)
+    }
+}
