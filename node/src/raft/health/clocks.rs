@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::clock::FAR;
 use crate::uptime::Uptime;
 
 /// The last reading of each voter's clock. A reading advances with this node's monotonic clock, so it stays useful
@@ -40,6 +41,30 @@ impl VoterClocks {
         wall_clock: Duration,
         now: Uptime,
     ) -> Option<i64> {
+        self.offsets_ms(me, voters, wall_clock, now).get(voters.len() / 2).copied()
+    }
+
+    /// Like [`Self::offset_ms`], but only if the clocks of a majority agree with each other. Otherwise there is no time
+    /// that a node could use instead of its own.
+    pub(super) fn agreed_offset_ms(
+        &self,
+        me: Uuid,
+        voters: &BTreeSet<Uuid>,
+        wall_clock: Duration,
+        now: Uptime,
+    ) -> Option<i64> {
+        let offsets = self.offsets_ms(me, voters, wall_clock, now);
+        for candidate in &offsets {
+            let agreeing = offsets.iter().filter(|other| Duration::from_millis(other.abs_diff(*candidate)) <= FAR);
+            if agreeing.count() > voters.len() / 2 {
+                return Some(*candidate);
+            }
+        }
+        None
+    }
+
+    /// The offsets from the known clocks of the voters, the nearest first.
+    fn offsets_ms(&self, me: Uuid, voters: &BTreeSet<Uuid>, wall_clock: Duration, now: Uptime) -> Vec<i64> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let mut offsets = Vec::new();
         for voter in voters {
@@ -51,7 +76,7 @@ impl VoterClocks {
             }
         }
         offsets.sort_by_key(|offset| offset.unsigned_abs());
-        offsets.get(voters.len() / 2).copied()
+        offsets
     }
 }
 
@@ -81,5 +106,17 @@ mod tests {
         assert_eq!(offset(40, false, &[Some(100), Some(100), Some(40)]), Some(-60));
         assert_eq!(offset(100, true, &[Some(400)]), Some(-300), "of two clocks, either may be the wrong one");
         assert_eq!(offset(100, true, &[None, None]), None);
+    }
+
+    #[test]
+    fn a_node_adopts_only_a_time_on_which_a_majority_agrees() {
+        let [me, second, third] = [0, 1, 2].map(Uuid::from_u128);
+        let voters = BTreeSet::from([me, second, third]);
+        let now = Uptime::new(Duration::ZERO);
+        let mut clocks = VoterClocks::default();
+        clocks.record(second, Duration::from_secs(400), now);
+        assert_eq!(clocks.agreed_offset_ms(me, &voters, Duration::from_secs(100), now), None);
+        clocks.record(third, Duration::from_secs(401), now);
+        assert_eq!(clocks.agreed_offset_ms(me, &voters, Duration::from_secs(100), now), Some(-300_000));
     }
 }

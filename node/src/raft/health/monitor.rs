@@ -175,7 +175,8 @@ impl HealthMonitor {
     fn begin_round(&self) -> BTreeSet<Uuid> {
         let voters = self.view.voters();
         self.clocks.lock().retain(&voters);
-        self.view.clock.observe(self.clock_offset_ms());
+        let agreed = self.clocks.lock().agreed_offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now());
+        self.view.clock.observe(agreed);
         let mut targets = if self.view.leads() { self.members() } else { voters };
         let mut responses = self.responses.lock();
         targets.extend(responses.values().flat_map(|response| &response.suspects));
