@@ -8,8 +8,8 @@
 //!   2.9 s   its followers name no leader, and are not ready
 //! ```
 //!
-//! A follower answers a heartbeat only after its pending syncs. A ping needs no disk, so it tells a slow voter from an
-//! absent one.
+//! A follower answers no heartbeat while its disk hangs, and one of release 3.8 only after its pending syncs. A ping needs
+//! no disk, so it tells a slow voter from an absent one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -24,6 +24,7 @@ use crate::storage::state::State;
 /// The answer is delayed by this, because the leader sends the entries again at once. Well below the time that it waits
 /// for an answer.
 const PAUSE: Duration = Duration::from_secs(1);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Passes a leader's requests to the engine.
 pub(crate) struct Intake {
@@ -58,7 +59,9 @@ impl Intake {
         }
         let is_whole = request.entries.len() == sent;
         let reached = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        Ok(match self.raft.append_entries(request).await? {
+        let result = self.raft.append_entries(request).await?;
+        self.wait_while_disk_hangs().await;
+        Ok(match result {
             Ok(_) if is_whole => AppendResponse::Success,
             Ok(_) => {
                 tokio::time::sleep(PAUSE).await;
@@ -67,6 +70,14 @@ impl Intake {
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
         })
+    }
+
+    /// openraft answers a heartbeat without touching the disk. But the leader takes each response as a sign that this node
+    /// could store a write, so a node whose disk hangs must fall silent.
+    async fn wait_while_disk_hangs(&self) {
+        while self.log.disk().borrow().stalled().is_some() {
+            tokio::time::sleep(DISK_POLL_INTERVAL).await;
+        }
     }
 
     /// Follows the leader, but denies having any entry, because entries cannot restore a dropped state. A leader that

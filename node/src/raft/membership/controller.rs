@@ -14,7 +14,7 @@ use super::probation::Probations;
 use super::rules::{self, Life, MembershipChange, View};
 use crate::members::roster::Roster;
 use crate::model::settings;
-use crate::raft::health::HealthMonitor;
+use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::read_index::ReadIndex;
 use crate::raft::transfer::Transfer;
 use crate::raft::types::{Node, NodeId};
@@ -182,7 +182,7 @@ impl Controller {
                 eligible: !removed && (voters.contains(&id) || may_learn),
                 caught_up_for: self.caught_up.note(id, keeps_up),
                 probation: self.probations.of(id, now),
-                faulty_for: self.faulty.note(id, health.report(id).is_some_and(|report| !report.is_healthy())),
+                faulty_for: self.faulty.note(id, !health.report(id).is_some_and(NodeReport::is_healthy)),
                 zone: card.zone,
                 priority: card.priority,
             };

@@ -63,7 +63,7 @@ pub(super) struct Node {
     pub(super) caught_up_for: Option<Duration>,
     /// How long it must keep up before it gets a role back that it has lost repeatedly.
     pub(super) probation: Duration,
-    /// How long it has had a fault: a full disk, corruption, a far lag or a wrong clock. `None`: it has no fault.
+    /// How long it has had a fault, or has not answered probes. `None`: it is healthy.
     pub(super) faulty_for: Option<Duration>,
     /// Empty: the node is a zone of its own.
     pub(super) zone: String,
