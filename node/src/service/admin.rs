@@ -547,6 +547,9 @@ impl Admin {
             },
         };
         let replica = match self.replication.reads.has_caught_up() {
+            _ if self.view.has_dropped_state() => {
+                Check::failed("this node has dropped its outdated data, and waits for a snapshot")
+            }
             true => Check { ok: true, message: "this node has caught up with the others since its start".to_owned() },
             false => Check { ok: false, message: "this node has yet to catch up with the others".to_owned() },
         };

@@ -311,7 +311,13 @@ impl HealthMonitor {
     fn lag_cause(&self) -> String {
         let view = &self.view;
         let has_the_entries = self.lag_at(view.raft_metrics().last_log_index).is_caught_up();
-        if view.disk.borrow().is_full() {
+        if let Some(shortage) = view.snapshot_shortage() {
+            let free = shortage.free_bytes >> 20;
+            let needed = shortage.needed_bytes >> 20;
+            format!("it has no room for a snapshot ({free} MiB are free, {needed} MiB are needed)")
+        } else if view.has_dropped_state() {
+            "it has dropped its outdated data to make room for a snapshot".to_owned()
+        } else if view.disk.borrow().is_full() {
             "its disk is full".to_owned()
         } else if view.sync_time() >= SLOW_SYNC {
             format!("its disk takes {} ms for an fsync", view.sync_time().as_millis())
