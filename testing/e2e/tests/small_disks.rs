@@ -286,7 +286,11 @@ async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
         cluster.nodes[follower].start().await;
     }
     let leader = cluster.settled().await;
-    cluster.http.put(cluster.nodes[leader].url("/d/ring"), "kept").query("w", "all").ok().await;
+    eventually("all owners have opened the ring and stored the key", SOON, async || {
+        let call = cluster.http.put(cluster.nodes[leader].url("/d/ring"), "kept").query("w", "all");
+        call.send().await.ok().filter(|response| response.is_ok())
+    })
+    .await;
     overwrite(&cluster, leader, 60, 1).await;
     overwrite(&cluster, leader, 60, 2).await;
     cluster.same_everywhere("large/59").await;
