@@ -175,7 +175,9 @@ fn a_crash_while_receiving_leaves_the_old_state() {
         contents(&receiver)
     };
     assert_eq!(engines(to.path()), ["1", "2"]);
-    let receiver = open(&to);
+    // Unlike a real crash, this one leaves the threads of the new engine running. They may add a table while its
+    // directory is being removed.
+    let receiver = (0..10).find_map(|_| State::open(to.path(), CACHE).ok()).unwrap();
     assert_eq!(contents(&receiver), before);
     assert_eq!(engines(to.path()), ["1"]);
 }
