@@ -136,6 +136,10 @@ impl SnapshotRoom {
     /// Takes the next step that frees space for an offered snapshot. That may take minutes.
     pub(super) async fn make_room(&self, last: Option<Position>, size: SnapshotSize) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
+        // A delayed offer of a former leader is no reason to drop anything.
+        if last <= self.storage.state().applied() && !self.view.has_dropped_state() {
+            return;
+        }
         let (room, _) = self.measure(&mut attempts).await;
         match next_step(size, room) {
             Step::DropHistory => self.drop_history(&mut attempts).await,
