@@ -24,6 +24,7 @@ const KEPT_LONG_MS: u64 = 86_400_000;
 const OLD_COPY: &str = "data dir is an old copy";
 /// A node without a leader says this before the names of the voters that it lacks.
 const NOT_SEEN: &str = "not seen: ";
+const NO_SPARE: &str = "; no further failure is tolerated";
 const NOTHING_LOST: &str =
     "No data is lost meanwhile. (If their disks are lost for good, see docs/operations/recovery.md.)";
 /// The check `cluster` of `/readyz` begins with this, unless the node knows of another cluster with the same name.
@@ -46,8 +47,8 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.slow_disks(evidence);
     report.lost_contact(evidence);
     report.readiness(evidence);
-    report.tolerance(evidence);
     report.ring(evidence);
+    report.tolerance(evidence);
     report.security(evidence);
     report.versions(evidence);
     report.learners(evidence);
@@ -104,7 +105,7 @@ impl<'a> Report<'a> {
     /// Adds a finding that keeps a member from counting as a spare, and says so if no spare is left.
     fn add_cause(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
         if self.no_leader.is_none() && self.best.is_some_and(|best| self.is_without_spare(best)) {
-            what += "; no further failure is tolerated";
+            what += NO_SPARE;
         }
         self.explained.insert(id);
         self.add(level, what, advice);
@@ -278,6 +279,9 @@ impl<'a> Report<'a> {
         let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
+        // A finding about a cause has usually said that no spare is left.
+        let is_explained =
+            self.findings.iter().any(|finding| finding.level == Level::Critical || finding.what.ends_with(NO_SPARE));
         match (voters, self.spare_voters(best)) {
             (0, _) => {}
             (1, _) => self.add(
@@ -285,7 +289,7 @@ impl<'a> Report<'a> {
                 "there is only one voter: if it stops, writes stop, and its disk holds the only copy",
                 "Start two more nodes to tolerate one failure.",
             ),
-            (_, 0) if !self.explained.is_empty() => {}
+            (_, 0) if is_explained => {}
             (_, 0) => self.add(
                 Level::Warning,
                 format!("no failure is tolerated now: {up} of {voters} voters are up"),
@@ -293,6 +297,11 @@ impl<'a> Report<'a> {
                     2 => "Start another node: three voters tolerate one failure.",
                     _ => "A voter is catching up or cannot reach the leader, or the voters are changing. Try again in a moment.",
                 },
+            ),
+            (_, _) if best.failures_tolerated == 0 && !is_explained => self.add(
+                Level::Warning,
+                "the ring tolerates no failure now: some slots lack a third healthy copy",
+                "Stop no node until `muster wait safe-to-stop` succeeds.",
             ),
             (_, spare) => {
                 let ring = match best.failures_tolerated as usize {
@@ -313,7 +322,10 @@ impl<'a> Report<'a> {
         let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
         let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
         let ring_needs = views::ring(&evidence.nodes).unwrap_or_default().needed_zones;
-        let votes = |member: &Member| status.voters.iter().any(|voter| voter.id == member.id);
+        let votes = |member: &Member| {
+            status.voters.iter().any(|voter| voter.id == member.id)
+                && views::faults(&evidence.nodes, member.id).is_empty()
+        };
         let mut spare = Vec::new();
         let mut needed = Vec::new();
         for zone in &zones {
@@ -370,7 +382,7 @@ impl<'a> Report<'a> {
         if ring.failures_tolerated == 0 {
             for owner in down_owners(&ring) {
                 let what = format!(
-                    "{} ({}) is down and still owns {} slots of the ring; no further failure is tolerated",
+                    "{} ({}) is down and still owns {} slots of the ring{NO_SPARE}",
                     owner.name,
                     short(owner.id),
                     owner.slots

@@ -128,6 +128,13 @@ fn it_says_which_zones_may_fail() {
 }
 
 #[test]
+fn a_ring_without_a_spare_is_not_well() {
+    let mut evidence = well();
+    change(&mut evidence, 1, |status| (status.failures_tolerated, status.voter_failures_tolerated) = (0, Some(1)));
+    assert_eq!(found(&evidence)[0].0, Level::Warning);
+}
+
+#[test]
 fn nodes_with_addresses_that_are_not_valid_here_are_well() {
     let mut evidence = well();
     for leader in [1, 3] {
