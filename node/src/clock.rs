@@ -12,6 +12,7 @@
 //!   alone never decides that stored data is deleted.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_api::quantity::Span;
@@ -32,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct ClusterClock {
     started: Instant,
     estimate: RwLock<Estimate>,
+    is_disputed: AtomicBool,
 }
 
 /// How many milliseconds this machine's clock is ahead of the majority's. It is negative for a clock that is behind.
@@ -55,7 +57,11 @@ struct Estimate {
 impl Default for ClusterClock {
     fn default() -> Self {
         let at = Reading::now();
-        Self { started: at.monotonic, estimate: RwLock::new(Estimate { at, offset_ms: None }) }
+        Self {
+            started: at.monotonic,
+            estimate: RwLock::new(Estimate { at, offset_ms: None }),
+            is_disputed: AtomicBool::new(false),
+        }
     }
 }
 
@@ -65,6 +71,16 @@ impl ClusterClock {
     /// otherwise adopt the other's.
     pub(crate) fn observe(&self, offset_ms: Option<i64>) {
         self.estimate.write().update(Reading::now(), offset_ms);
+    }
+
+    /// Records whether a majority of the clocks is known, but disagrees. Any of them may then be wrong.
+    pub(crate) fn set_disputed(&self, is_disputed: bool) {
+        self.is_disputed.store(is_disputed, Ordering::Relaxed);
+    }
+
+    /// Whether the clocks disagree so that no time can be trusted.
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.is_disputed.load(Ordering::Relaxed)
     }
 
     /// The time since 1970.

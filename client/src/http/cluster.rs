@@ -47,7 +47,7 @@ impl Client {
     /// answering node probes all others, which takes two seconds if one is silent.
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
         let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
-        self.call(&request, Aim::Leader, None).await?.into_json()
+        self.call(&request, Aim::Any, None).await?.into_json()
     }
 
     /// Like [`Self::safe_to_stop`], but only for the member `id`, which may be unhealthy itself.

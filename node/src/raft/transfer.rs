@@ -192,7 +192,7 @@ impl Transfer {
         };
         let rank = |id: &Uuid| {
             let index = matched.get(id).copied().flatten();
-            let is_healthy = health.report(*id).is_none_or(NodeReport::counts_for_kv);
+            let is_healthy = health.report(*id).is_some_and(NodeReport::counts_for_kv);
             (is_healthy, index, roster.members.get(id).map(|entry| entry.card.priority), *id)
         };
         let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));

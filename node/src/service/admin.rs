@@ -546,12 +546,12 @@ impl Admin {
                 None => Check { ok: false, message: "not part of a cluster yet".to_owned() },
             },
         };
-        let replica = match self.replication.reads.has_caught_up() {
-            _ if self.view.has_dropped_state() => {
-                Check::failed("this node has dropped its outdated data, and waits for a snapshot")
-            }
-            true => Check { ok: true, message: "this node has caught up with the others since its start".to_owned() },
-            false => Check { ok: false, message: "this node has yet to catch up with the others".to_owned() },
+        let replica = if self.view.has_dropped_state() {
+            Check::failed("this node has dropped its outdated data, and waits for a snapshot")
+        } else if self.replication.reads.has_caught_up() {
+            Check::passed("this node has caught up with the others since its start")
+        } else {
+            Check::failed("this node has yet to catch up with the others")
         };
         let takeover = self.lifecycle.takeover();
         let checks =

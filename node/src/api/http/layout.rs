@@ -149,7 +149,10 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
     let is_alive = |node| app.ring.live_id(&layout, node).is_some();
     let spares = app.ring.spares();
     let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
-    zones.retain(|zone| !zone.is_empty() && app.ring.spares_without(|member| member.zone == *zone).contains(&None));
+    let health = app.admin.replication.health.current();
+    let spares_without =
+        |zone| app.ring.spares_without(|member| member.zone == zone || !health.counts_for_ring(member.id));
+    zones.retain(|zone| !zone.is_empty() && spares_without(*zone).contains(&None));
     let target = layout.target();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
         slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
@@ -178,7 +181,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         waiting: layout.slots.iter().zip(&target).filter(will_move).count(),
         unchanged_ms: whole(app.ring.unchanged_for()),
         unavailable: spares.iter().filter(|spare| spare.is_none()).count(),
-        failures_tolerated: app.admin.replication.health.current().ring_failures_tolerated().unwrap_or_default(),
+        failures_tolerated: health.ring_failures_tolerated().unwrap_or_default(),
         needed_zones: zones.into_iter().map(str::to_owned).collect(),
         kept_deletes: None,
         horizon_ms: milliseconds(layout.horizon),

@@ -55,11 +55,13 @@ impl Lag {
 pub(in crate::raft) struct CommitTimeline {
     /// The last time at which each commit index was seen, oldest first.
     samples: Vec<(Instant, u64)>,
+    began: Option<Instant>,
 }
 
 impl CommitTimeline {
     /// Records the leader's commit index.
     pub(in crate::raft) fn record(&mut self, now: Instant, commit: u64) {
+        self.began.get_or_insert(now);
         match self.samples.last_mut() {
             Some((seen, last)) if commit <= *last => *seen = now,
             Some((seen, _)) if now - *seen < RESOLUTION => {}
@@ -74,7 +76,8 @@ impl CommitTimeline {
     /// began, returns the age of the timeline.
     pub(in crate::raft) fn staleness(&self, now: Instant, index: u64) -> Duration {
         let covered = self.samples.partition_point(|(_, commit)| *commit <= index);
-        self.samples.get(covered.saturating_sub(1)).map_or(Duration::ZERO, |(seen, _)| now - *seen)
+        let seen = self.samples[..covered].last().map(|(seen, _)| *seen);
+        seen.or(self.began).map_or(Duration::ZERO, |seen| now - seen)
     }
 }
 
@@ -93,6 +96,15 @@ mod tests {
         }
         let staleness = |index| timeline.staleness(start + SECOND * 3_601, index).as_secs();
         assert_eq!([11, 10, 9, 0].map(staleness), [0, 1, 3_601, 3_601]);
+    }
+
+    #[test]
+    fn a_replica_that_starts_behind_an_idle_leader_lags() {
+        let start = Instant::now();
+        let mut timeline = CommitTimeline::default();
+        timeline.record(start, 10);
+        timeline.record(start + SECOND * 60, 10);
+        assert_eq!(timeline.staleness(start + SECOND * 60, 3), SECOND * 60);
     }
 
     #[test]

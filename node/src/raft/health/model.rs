@@ -28,6 +28,8 @@ pub(crate) struct ClusterHealth {
     /// The sets of voters that each need a quorum: one, or several while the voters change.
     pub(super) electorates: Vec<BTreeSet<Uuid>>,
     pub(super) learners: BTreeSet<Uuid>,
+    /// The leader, if this node hears it.
+    pub(super) leader: Option<Uuid>,
     /// Whether a change of the membership is under way.
     pub(super) is_changing: bool,
     pub(super) wanted_voters: usize,
@@ -61,17 +63,18 @@ impl ClusterHealth {
     /// Whether clients are better off at another node, so that the faults of node `id` make it unready.
     pub(crate) fn has_healthier_node_than(&self, id: Uuid) -> bool {
         let own = self.report(id).map(NodeReport::severity).unwrap_or_default();
-        // A live member that has not answered may be ready, so it is no excuse for this node's faults.
-        let has_silent_member = self.alive.iter().any(|other| !self.is_up(*other));
+        // A slow link may let the leader's heartbeats through, but no probe. A working leader is ready.
+        let is_leader_silent = self.leader.is_some_and(|leader| !self.is_up(leader));
         own > Severity::default()
-            && (has_silent_member || self.reports.values().any(|other| other.can_serve && other.severity() < own))
+            && (is_leader_silent || self.reports.values().any(|other| other.can_serve && other.severity() < own))
     }
 
     /// Whether a node has joined recently, and no other node has left the cluster since. It replaces the next node
     /// that goes down.
     pub(crate) fn has_replacement(&self) -> bool {
         let replicas = self.voters().len() + self.learners.len();
-        self.reports.values().any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
+        let mut healthy = self.reports.values().filter(|report| report.is_healthy());
+        healthy.any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
     }
 
     /// How many more voters may fail before `/kv` has no healthy quorum.
@@ -130,7 +133,8 @@ impl ClusterHealth {
         if self.is_changing {
             return Some(Blocker::VotersChange);
         }
-        let breaks_kv = self.voters().contains(&id) && !self.has_kv_quorum_without(id);
+        // This also holds back a learner, which may have the last intact copy.
+        let breaks_kv = !self.has_kv_quorum_without(id);
         let mut unfit = BTreeSet::new();
         if breaks_kv {
             unfit.extend(self.voters().into_iter().filter(|voter| !self.counts_for_kv(*voter)));
@@ -198,7 +202,7 @@ impl ClusterHealth {
 
     /// Lists the reasons why the new node `id` is not ready yet. An orchestrator stops the next node as soon as it is.
     ///
-    /// The faults of other nodes that are up are no reason: those nodes are unready themselves, and the new node may be
+    /// The faults of other nodes that are up are no reason: those nodes still have their data, and the new node may be
     /// their replacement. Nor is a cluster that is too small to tolerate a failure.
     pub(crate) fn why_new_node_waits(&self, id: Uuid) -> Vec<Blocker> {
         let mut blockers = Vec::new();
@@ -263,12 +267,12 @@ impl ClusterHealth {
         self.layout.slots.iter().filter(move |slot| !self.is_lost(slot) && slot.spare(stays).unwrap_or(0) == 0)
     }
 
-    /// Whether every move waits for a node that cannot take its slot. The planner begins only a few moves for each
+    /// Whether every move waits for a node with a full disk. The planner begins only a few moves for each
     /// node, so the slots that have not begun to move are then stuck too.
     fn are_moves_stuck(&self) -> bool {
         let mut moving = self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_lost(slot)).peekable();
-        moving.peek().is_some()
-            && moving.all(|slot| self.ids(slot.newcomers()).into_iter().any(|id| self.cannot_receive(id)))
+        let is_full = |id| self.report(id).is_some_and(|report| report.is_full);
+        moving.peek().is_some() && moving.all(|slot| self.ids(slot.newcomers()).into_iter().any(is_full))
     }
 
     fn lost_slots(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
@@ -313,7 +317,8 @@ impl ClusterHealth {
         self.report(id).is_some_and(NodeReport::counts_for_kv)
     }
 
-    fn counts_for_ring(&self, id: Uuid) -> bool {
+    /// Whether a quorum of the ring may rely on a node.
+    pub(crate) fn counts_for_ring(&self, id: Uuid) -> bool {
         self.report(id).is_some_and(NodeReport::counts_for_ring)
     }
 

@@ -119,10 +119,10 @@ impl HealthMonitor {
         response
     }
 
-    /// Answers a probe of release 3.8.
+    /// Answers a probe of release 3.8. That release knows only one fault, so every fault is reported as a full disk.
     pub(in crate::raft) fn handle_presence(&self) -> Option<Presence> {
-        let NodeReport { is_full, is_departing, .. } = self.own_response(None).report?;
-        Some(Presence { is_full, is_departing })
+        let report = self.own_response(None).report?;
+        Some(Presence { is_full: !report.is_healthy(), is_departing: report.is_departing })
     }
 
     /// Probes the other nodes regularly. Runs until it is dropped.
@@ -177,7 +177,10 @@ impl HealthMonitor {
         self.clocks.lock().retain(&voters);
         let agreed = self.clocks.lock().agreed_offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now());
         self.view.clock.observe(agreed);
-        let mut targets = if self.view.leads() { self.members() } else { voters };
+        self.view.clock.set_disputed(agreed.is_none() && self.clock_offset_ms().is_some());
+        // A leader of release 3.8 names no suspects.
+        let probes_all = self.view.leads() || self.view.version() < ClusterVersion::V4_0;
+        let mut targets = if probes_all { self.members() } else { voters };
         let mut responses = self.responses.lock();
         targets.extend(responses.values().flat_map(|response| &response.suspects));
         targets.remove(&self.view.me());
@@ -251,6 +254,7 @@ impl HealthMonitor {
         ClusterHealth {
             electorates: view.all_electorates(),
             learners: view.learners(),
+            leader: view.leader(),
             is_changing: view.is_changing(),
             wanted_voters: settings::voters(&configuration),
             min_voters: settings::min_voters(&configuration),
@@ -268,9 +272,10 @@ impl HealthMonitor {
             response.report = Some(self.own_report(wanted));
         }
         for (id, matched) in self.view.matched() {
-            if let Some(lag) = matched.map(|index| self.lag_at(index))
-                && !lag.is_caught_up()
-            {
+            // A replica that needs a snapshot matches no entry of a new leader's log.
+            let unmatched = Lag { time: self.view.leadership.borrow().since.elapsed(), bytes: 0 };
+            let lag = matched.map_or(unmatched, |index| self.lag_at(index));
+            if !lag.is_caught_up() && id != self.view.me() {
                 response.lags.insert(id, lag);
             }
         }

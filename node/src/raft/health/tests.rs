@@ -130,7 +130,9 @@ fn a_fault_makes_a_node_unready_only_while_a_healthier_node_is_ready() {
     assert_eq!(three().with(1, corrupt).with(2, corrupt).with(3, corrupt).ready(), ALL);
     assert_eq!(three().with(1, lagging).with(2, corrupt).with(3, wrong_clock).ready(), [3]);
     assert_eq!(three().with(1, corrupt).with(2, corrupt).with(3, |new| new.can_serve = false).ready(), [1, 2]);
-    let cut_off = ClusterHealth { alive: ids(ALL), ..cluster(&[3], ALL, ALL).with(3, lagging) };
+    let one_hangs = cluster(&[1, 2], ALL, ALL).with(1, corrupt).with(2, corrupt);
+    assert_eq!(ClusterHealth { alive: ids(ALL), leader: Some(id(1)), ..one_hangs }.ready(), [1, 2]);
+    let cut_off = ClusterHealth { leader: Some(id(1)), ..cluster(&[3], ALL, ALL).with(3, lagging) };
     assert_eq!(cut_off.ready(), [0; 0]);
 }
 

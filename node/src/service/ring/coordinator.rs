@@ -67,7 +67,7 @@ impl Coordinator {
     pub(super) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
         let mut result = self.ask_owners(request).await;
         if let Ok(found) = &mut result {
-            found.record.expire(self.shared.now());
+            found.record.expire(self.shared.expiry_cutoff());
         }
         self.metrics.answered(&result);
         result

@@ -197,7 +197,8 @@ pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAn
     let slots = slots.iter().copied().collect::<BTreeSet<_>>();
     let wanted = slots.clone();
     let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
-    let (keys, more) = shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.now(), owns).await?;
+    let (keys, more) =
+        shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns).await?;
     // The node may have removed records meanwhile. After a split, the numbers name other slots.
     let now = shared.layout();
     let is_unchanged =

@@ -23,6 +23,7 @@ use super::{CALL_TIMEOUT, COPIES};
 use crate::members::roster::Phase;
 use crate::model::{Author, settings};
 use crate::raft::HealthMonitor;
+use crate::raft::health::NodeReport;
 use crate::service::kv::Keyspace;
 use crate::storage::state::StateError;
 use crate::storage::{Storage, in_place};
@@ -191,10 +192,12 @@ impl Planner {
     fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
         let roster = self.shared.members.borrow().clone();
-        let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
         let view = &self.shared.view;
-        let has_successor = joining.any(|(id, _)| *id == self.shared.me || view.reached(*id))
-            || !absent.is_empty() && self.health.current().has_replacement();
+        let health = self.health.current();
+        // A new node with a fault may stay in that phase for long, and replaces nobody.
+        let can_take_over = |id: &Uuid| health.report(*id).is_some_and(NodeReport::is_healthy);
+        let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
+        let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_replacement();
         // The controller may already have forgotten the node that was replaced.
         let replicas = &view.voters() | &view.learners();
         let holds_slots = |id| layout.number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));

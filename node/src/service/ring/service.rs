@@ -135,6 +135,10 @@ impl Ring {
                  and correct that clock"
             )));
         }
+        if self.shared.view.clock.is_disputed() {
+            let why = "the clocks of the voters disagree, so this node refuses writes with a TTL; see `muster doctor`";
+            return Err(RingError::NotReady(why.to_owned()));
+        }
         Ok(self.now().saturating_add(timestamp(ttl_ms)))
     }
 

@@ -40,6 +40,11 @@ impl RingShared {
         timestamp(self.view.clock.now().as_millis() as u64)
     }
 
+    /// The timestamp up to which reads hide expired values. While the clocks disagree, reads hide nothing.
+    pub(super) fn expiry_cutoff(&self) -> u64 {
+        if self.view.clock.is_disputed() { 0 } else { self.now() }
+    }
+
     /// Whether this node has just started, and will soon learn whether its clock is right. Nodes of release 3.8 do not
     /// report their clocks to the health monitor.
     pub(super) fn is_clock_unchecked(&self) -> bool {
