@@ -185,7 +185,8 @@ impl ClusterHealth {
         if !self.layout.may_have_data(id) {
             return None;
         }
-        let lost = self.lost_slots(|slot| slot.is_held_by(number) && self.is_lost(slot));
+        // A live member may also have records of slots that it no longer holds, and must hand those over too.
+        let lost = self.lost_slots(|slot| (slot.is_held_by(number) || self.is_up(id)) && self.is_lost(slot));
         if lost.is_some() || !self.is_up(id) {
             return lost;
         }

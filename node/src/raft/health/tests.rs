@@ -176,6 +176,7 @@ fn a_member_that_a_quorum_needs_must_not_leave() {
     assert_eq!(why(cluster(&[1, 2], ALL, &[]), 2), Some(Blocker::NoMajority(ids(&[3]))));
     assert_eq!(why(cluster(&[1], &[1], &[]), 1), Some(Blocker::NoMajority(ids(&[]))));
     assert_eq!(why(cluster(ALL, FIVE, &[1, 4, 5]), 4), Some(Blocker::LostSlots(ids(&[4, 5]), 1)));
+    assert_eq!(why(cluster(ALL, ALL, &[1, 4, 5]), 3), Some(Blocker::LostSlots(ids(&[4, 5]), 1)));
     assert_eq!(why(cluster(&[1, 2, 4, 5], FIVE, ALL), 2), Some(Blocker::DownReceivers(ids(&[3]))));
     assert!(matches!(why(cluster(ALL, ALL, &[]).with(3, corrupt), 2), Some(Blocker::Unhealthy(_))));
     assert_eq!(why(cluster(ALL, ALL, &[]).with(3, corrupt), 3), None);
