@@ -392,7 +392,7 @@ impl<'a> Report<'a> {
         }
         match count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
             _ if ring.moving + ring.waiting == 0 => {}
-            slots if ring.unchanged_ms > STUCK_MS => {
+            slots if ring.unchanged_ms > STUCK_MS && ring.unavailable == 0 => {
                 let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);
                 let advice = "A move needs a leader, the new owners, and a majority of the old ones. If all of them are up, their logs say what fails.";
                 self.add(Level::Warning, what, advice);
