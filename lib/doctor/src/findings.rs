@@ -412,7 +412,8 @@ impl<'a> Report<'a> {
             let is_news = |name: &str, check: &Check| {
                 let needs_leader =
                     ["leader", "replica", "takeover"].contains(&name) || check.message.contains(OLD_COPY);
-                !check.ok && !(needs_leader && self.no_leader.is_some())
+                let is_consequence = needs_leader && self.no_leader.is_some();
+                !check.ok && !is_consequence
             };
             let failed = health.checks.iter().filter(|(name, check)| is_news(name, check));
             let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();

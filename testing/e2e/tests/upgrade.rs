@@ -131,7 +131,7 @@ async fn add_users(cluster: &mut Cluster, through: usize) {
 
 async fn has_new_version(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 4);
+        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 5);
         eventually("the cluster version is raised", SOON, raised).await;
     }
 }

@@ -67,13 +67,13 @@ fn a_flipped_bit_is_marked_across_restarts_until_the_file_verifies() {
         assert_eq!(marked(&state).len(), 1, "{kind}");
         let copy = crashed_copy(&dir);
         assert_eq!(marked(&open(&copy)).len(), 1, "{kind} after a crash");
-        assert_eq!(marked_after_recheck(&state), [file.clone()]);
+        assert_eq!(marked_after_recheck(&state), slice::from_ref(&file));
         assert!(read_everything(&state).is_err());
-        assert_eq!(marked(&state), [file.clone()], "a second read adds no mark");
+        assert_eq!(marked(&state), slice::from_ref(&file), "a second read adds no mark");
         drop(state);
 
         let state = open(&dir);
-        assert_eq!(marked_after_recheck(&state), [file.clone()]);
+        assert_eq!(marked_after_recheck(&state), slice::from_ref(&file));
         flip(&file, offset);
         assert!(marked_after_recheck(&state).is_empty(), "{kind}");
         drop(state);
@@ -99,7 +99,7 @@ fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
         assert!(watch().is_err());
         assert_eq!(state.corrupt_files(), [(file.clone(), "the file is missing".to_owned())]);
         fs::create_dir(&file).unwrap();
-        assert_eq!(marked_after_recheck(&state), [file.clone()], "an I/O error clears no mark");
+        assert_eq!(marked_after_recheck(&state), slice::from_ref(&file), "an I/O error clears no mark");
         fs::remove_dir(&file).unwrap();
         fs::write(&file, &bytes).unwrap();
         assert!(marked_after_recheck(&state).is_empty());
