@@ -230,6 +230,14 @@ impl Cluster {
         })
     }
 
+    /// Sets all clocks to the time of the first node. A learner with a wrong clock gets no vote.
+    pub fn synchronize_clocks(&mut self) {
+        let first = self.sim.clock(0).as_millis() as i64;
+        for node in 1..self.count() {
+            self.sim.move_clock(node, first - self.sim.clock(node).as_millis() as i64);
+        }
+    }
+
     /// Empties the disk of a stopped node.
     pub fn wipe(&mut self, node: usize) {
         assert!(!self.sim.runs(node), "the node still runs");

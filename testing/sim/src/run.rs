@@ -428,12 +428,7 @@ impl Run {
 
     /// Waits until all nodes are voters, and no other voter exists.
     fn wait_until_complete(&mut self, after: &str) -> Result<(), String> {
-        // The clocks have stayed wrong since their fault, and a learner with a wrong clock gets no vote.
-        let first = self.cluster.sim.clock(0).as_millis() as i64;
-        for node in 1..self.cluster.count() {
-            let sim = &mut self.cluster.sim;
-            sim.move_clock(node, first - sim.clock(node).as_millis() as i64);
-        }
+        self.cluster.synchronize_clocks();
         self.wait_until(&format!("a complete cluster after {after}"), Cluster::is_complete)
     }
 

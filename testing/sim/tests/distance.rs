@@ -81,13 +81,14 @@ fn a_follower_applies_its_own_write_without_waiting_for_the_replication_stream()
     let mut cluster = start_apart(3, 10);
     let follower = (cluster.leader().unwrap() + 1) % 3;
     let mut time_of_write = |node| {
-        run_for(&mut cluster, 500);
+        run_for(&mut cluster, 20);
         let began = now();
         assert!(ask(&cluster, node, put("value")).wait(&mut cluster).is_acked());
         now() - began
     };
-    let fastest = |times: [Millis; 5]| times.into_iter().min().unwrap();
-    let at_leader = fastest([(follower + 2) % 3; 5].map(&mut time_of_write));
-    let at_follower = fastest([follower; 5].map(&mut time_of_write));
+    // Each fsync takes a random time, so only the fastest of many writes shows the round trips alone.
+    let fastest = |times: [Millis; 100]| times.into_iter().min().unwrap();
+    let at_leader = fastest([(follower + 2) % 3; 100].map(&mut time_of_write));
+    let at_follower = fastest([follower; 100].map(&mut time_of_write));
     assert_eq!(at_follower, at_leader + 10, "forwarding adds exactly one round trip");
 }

@@ -58,6 +58,7 @@ fn every_fault_has_a_measurable_effect() {
         let effect = begun.evidence(&cluster);
         println!("{fault:?} on {}: {effect:?}", begun.names());
         assert!(effect.is_some(), "{fault:?} on {} has no effect", begun.names());
+        cluster.synchronize_clocks();
     }
 }
 

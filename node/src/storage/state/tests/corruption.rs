@@ -1,5 +1,7 @@
 //! Reads mark corrupt files. The marks survive a restart, and clear when the files verify or are no longer in use.
 
+use std::slice;
+
 use super::values::{compact, fill, filled};
 use super::*;
 use crate::model::Cursor;
