@@ -31,7 +31,7 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     cluster.nodes[2].kill();
     browser.shows("#verdict.warning", "No answer from 1 node");
     browser.shows(".node.critical", "down");
-    let finding = "n3 is down and still counted as a voter";
+    let finding = "no further failure is tolerated";
     browser.shows(".finding", finding);
     assert!(muster(&["-e", &cluster.endpoint(0), "doctor"]).await.exits(1).out.contains(finding));
     browser.fits("dead-node", ".node.critical");
