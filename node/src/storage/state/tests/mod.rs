@@ -99,16 +99,15 @@ fn files(dir: &Path) -> Vec<String> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path().display().to_string()).collect()
 }
 
+/// Skips what disappears meanwhile, because a replaced engine is deleted in the background.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
+    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let to = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to)
-        } else {
-            // The engine may have deleted it just now.
-            drop(fs::copy(entry.path(), to))
+        if entry.path().is_dir() {
+            copy(&entry.path(), &to);
+        } else if let Err(error) = fs::copy(entry.path(), to) {
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
         }
     }
 }
