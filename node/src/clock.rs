@@ -133,13 +133,19 @@ impl Estimate {
     }
 
     fn skew(&self, now: Reading) -> Option<Skew> {
-        let offset_ms = self.offset_ms.unwrap_or(0).saturating_add(self.gained_ms(now));
-        (Duration::from_millis(offset_ms.unsigned_abs()) > FAR).then_some(Skew(offset_ms))
+        Skew::if_far(self.offset_ms.unwrap_or(0).saturating_add(self.gained_ms(now)))
     }
 
     fn time_ms(&self, now: Reading) -> u64 {
         let Skew(offset_ms) = self.skew(now).unwrap_or(Skew(0));
         now.wall_ms.saturating_sub(offset_ms).max(0).unsigned_abs()
+    }
+}
+
+impl Skew {
+    /// Returns `None` unless the offset is [far](FAR).
+    pub(crate) fn if_far(offset_ms: i64) -> Option<Self> {
+        (Duration::from_millis(offset_ms.unsigned_abs()) > FAR).then_some(Self(offset_ms))
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::ClusterView;
 use super::absences::Absences;
+use super::health::HealthMonitor;
 use super::snapshot_stream::Progress;
 use super::types::Raft;
 use crate::storage::{DiskSpace, DiskState, Storage};
@@ -23,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the log grows fast. A late purge costs new segments, which the log must fill with zeros first.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 const BUSY_GROWTH: u64 = 256 << 10;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// When to compact.
 #[derive(Debug, Clone, Copy)]
@@ -64,10 +66,11 @@ impl Compaction {
 /// still needed it.
 pub(crate) type Begin = Arc<AtomicU64>;
 
-/// Runs until the engine stops.
+/// Runs until it is dropped, or Raft stops.
 pub(crate) async fn run(
     view: Arc<ClusterView>,
     storage: Arc<Storage>,
+    health: Arc<HealthMonitor>,
     snapshots: Progress,
     begin: Begin,
     compaction: Compaction,
@@ -87,6 +90,15 @@ pub(crate) async fn run(
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             Ok(_) = full.wait_for(|disk| disk.space != DiskSpace::Ok), if !was_full => {}
+        }
+        // openraft sends a snapshot only in place of purged entries, so at least one entry must go.
+        if log.bounds().purged.is_none()
+            && view.leads()
+            && health.current().has_dropped_replica()
+            && take_snapshot(raft).await.is_some()
+            && raft.trigger().purge_log(0).await.is_err()
+        {
+            return;
         }
         let disk = *disk.borrow();
         let compaction = compaction.on_disk(log.live_bytes(), &disk);
@@ -115,16 +127,8 @@ pub(crate) async fn run(
         if upto <= purged || frees_little && !is_long {
             continue;
         }
-        let applied = raft.metrics().borrow_watched().last_applied;
-        if raft.trigger().snapshot().await.is_err() {
-            return;
-        }
-        let covered = raft.wait(Some(Duration::from_secs(60)));
-        let Some(applied) = applied else { continue };
-        if covered.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot for compaction").await.is_err() {
-            continue;
-        }
-        let upto = upto.min(applied.index);
+        let Some(applied) = take_snapshot(raft).await else { continue };
+        let upto = upto.min(applied);
         if is_long {
             begin.store(upto, Ordering::Relaxed);
         }
@@ -132,6 +136,15 @@ pub(crate) async fn run(
             return;
         }
     }
+}
+
+/// Flushes the state, and returns the index up to which the log may then be purged. `None`: the flush failed or timed out.
+pub(super) async fn take_snapshot(raft: &Raft) -> Option<u64> {
+    let applied = raft.metrics().borrow_watched().last_applied?;
+    raft.trigger().snapshot().await.ok()?;
+    let flushed = raft.wait(Some(FLUSH_TIMEOUT));
+    flushed.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot for compaction").await.ok()?;
+    Some(applied.index)
 }
 
 /// For each node that is away or behind, the last entry that can be purged without harm to it.

@@ -91,7 +91,7 @@ impl Intake {
         Ok(match self.raft.append_entries(heartbeat).await? {
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
             Ok(_) if request.prev_log_id.is_none() && request.entries.is_empty() => AppendResponse::Success,
-            // This leader has never purged its log. It sends a snapshot once it has.
+            // This leader has never purged its log. It does so once its probe shows the dropped state.
             Ok(_) if request.prev_log_id.is_none() => {
                 tokio::time::sleep(PAUSE).await;
                 AppendResponse::PartialSuccess(None)

@@ -17,20 +17,17 @@
 //! - Before cluster version 4.0 there are no offers, and only step 2 follows a transfer that ran out of room.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_cluster::world::spawn_blocking;
-use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use super::compaction::take_snapshot;
 use super::health::HealthMonitor;
 use super::view::ClusterView;
 use crate::storage::snapshot::SnapshotSize;
 use crate::storage::{DiskSpace, Position, Storage};
 
-/// How long the purge of the log may wait for a flush of the state.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a transfer ran out of room, this node expects the next snapshot to exceed its offer by at least this much more.
 const MIN_MARGIN: u64 = 16 << 20;
 
@@ -202,22 +199,15 @@ impl SnapshotRoom {
         attempts.has_dropped_history = true;
         let disk = *self.view.disk.borrow();
         log::warn!("dropping this node's history and its applied log entries to make room for a snapshot");
-        if let Err(error) = self.purge_log().await {
+        if let Some(applied) = take_snapshot(&self.view.raft).await
+            && let Err(error) = self.view.raft.trigger().purge_log(applied).await
+        {
             log::warn!("cannot purge the log: {error}");
         }
         let state = self.storage.state().clone();
         if let Ok(Err(error)) = spawn_blocking(move || state.drop_history(disk)).await {
             log::warn!("cannot drop the history: {error}");
         }
-    }
-
-    async fn purge_log(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let raft = &self.view.raft;
-        let Some(applied) = raft.metrics().borrow_watched().last_applied else { return Ok(()) };
-        raft.trigger().snapshot().await?;
-        let flushed = raft.wait(Some(FLUSH_TIMEOUT));
-        flushed.metrics(|metrics| metrics.snapshot >= Some(applied), "a flush of the state").await?;
-        Ok(raft.trigger().purge_log(applied.index).await?)
     }
 
     async fn drop_state(&self, last: Option<Position>) {

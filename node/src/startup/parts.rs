@@ -222,6 +222,16 @@ impl Parts {
         self.joining.storage.simulate_full_disk(is_full);
     }
 
+    /// Drops this node's `/kv` state, as if a snapshot needed the room.
+    #[cfg(simulated)]
+    pub fn simulate_dropped_state(&self) -> Result<(), String> {
+        let state = self.joining.storage.state();
+        let applied = state.applied().ok_or("nothing is applied")?;
+        state
+            .drop_keys(crate::storage::Position { index: applied.index + 1, ..applied })
+            .map_err(|error| error.to_string())
+    }
+
     /// Leaves the cluster for good, see [`Lifecycle::leave`]. [`Self::run`] must go on meanwhile.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 
 mod crash_points;
 mod distance;
+mod dropped_state;
 mod evidence;
 mod heartbeats;
 mod layouts;

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::health::{Fault, FaultKind};
-use muster_api::quantity::Span;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::lag::Lag;
-use crate::clock;
+use crate::clock::Skew;
 
 /// The state of one node. The default is a healthy node that does not serve clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +21,8 @@ pub(crate) struct NodeReport {
     pub(crate) is_full: bool,
     /// It knows no leader, has not caught up since its start, or has not applied the entry that the probe asked for.
     pub(crate) is_catching_up: bool,
+    /// It has dropped its `/kv` state to make room for a snapshot.
+    pub(crate) has_dropped_state: bool,
     pub(crate) lag: Lag,
     /// The likely reason for a far lag; empty if it is not known.
     pub(crate) lag_cause: String,
@@ -69,12 +70,8 @@ impl NodeReport {
         if self.lag.is_far() {
             add(FaultKind::Lag, self.describe_lag());
         }
-        if let Some(offset_ms) = self.clock_offset_ms
-            && self.has_wrong_clock()
-        {
-            let size = Span(Duration::from_secs(offset_ms.unsigned_abs().saturating_add(500) / 1_000));
-            let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
-            add(FaultKind::Clock, format!("has a clock that is {size} {direction} the majority's"));
+        if let Some(skew) = self.skew() {
+            add(FaultKind::Clock, format!("has a clock that is {skew} the majority's"));
         }
         faults
     }
@@ -100,16 +97,16 @@ impl NodeReport {
         Severity {
             lags: self.lag.is_far(),
             is_corrupt: self.kv_corruption.is_some() || self.ring_corruption.is_some(),
-            has_wrong_clock: self.has_wrong_clock(),
+            has_wrong_clock: self.skew().is_some(),
         }
     }
 
     fn counts(&self) -> bool {
-        !self.is_full && !self.lag.is_far() && !self.has_wrong_clock()
+        !self.is_full && !self.lag.is_far() && self.skew().is_none()
     }
 
-    fn has_wrong_clock(&self) -> bool {
-        self.clock_offset_ms.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > clock::FAR)
+    fn skew(&self) -> Option<Skew> {
+        Skew::if_far(self.clock_offset_ms?)
     }
 
     fn describe_lag(&self) -> String {

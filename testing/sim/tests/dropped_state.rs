@@ -1,0 +1,22 @@
+//! A follower that has dropped its state gets a snapshot even from a leader that has never purged its log.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use muster_sim::scene::{ask, put, start_cluster, until};
+use muster_test_support::history::operation::{Call, Freshness};
+
+#[test]
+fn a_leader_with_a_complete_log_restores_a_dropped_state() {
+    let mut cluster = start_cluster(1, 3);
+    let leader = cluster.leader().unwrap();
+    let follower = (leader + 1) % 3;
+    assert_eq!(cluster.look(leader, |replication| replication.view.raft_metrics().purged_index), Some(0));
+    cluster.look_at_parts(follower, |parts| parts.simulate_dropped_state()).unwrap().unwrap();
+    ask(&cluster, leader, put("value")).wait(&mut cluster);
+
+    until(&mut cluster, "a snapshot", |cluster| {
+        cluster.look(follower, |replication| replication.view.has_dropped_state()).filter(|is_dropped| !is_dropped)
+    });
+    let get = || Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
+    let [restored, original] = [follower, leader].map(|node| ask(&cluster, node, get()).wait(&mut cluster));
+    assert_eq!(restored, original);
+}
