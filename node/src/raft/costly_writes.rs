@@ -64,13 +64,14 @@ impl CostlyWrites {
         Self { storage, budget: Arc::new(Semaphore::new(PERMITS as usize)), head: Mutex::default() }
     }
 
-    /// Waits for the budget and decides on a command. Only the leader checks its disk.
+    /// Waits for the budget and decides on a command. Only the leader refuses one.
     pub(super) async fn admit(&self, command: &Command, is_leader: bool) -> Result<Admission, ReadError> {
         let _head = self.head.lock().await;
         let reads_values = command.stored_reads().values().next().is_some();
         let mut permit = self.acquire(if reads_values { PERMITS } else { 1 }).await?;
         let cost = self.measure(command).await?;
-        if cost.values > MAX_STORED_BYTES {
+        // A follower's state may be stale, so it leaves the verdict to the leader.
+        if is_leader && cost.values > MAX_STORED_BYTES {
             return Ok(Admission::TooManyValues);
         }
         let written = COPIES_ON_DISK * command.size();
