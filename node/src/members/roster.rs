@@ -94,8 +94,8 @@ impl Card {
     pub fn told_of_another(&self, own: Option<Uuid>, replaced: &[Uuid]) -> Option<String> {
         let theirs = self.cluster_id.filter(|theirs| self.is_of_another(own) && !replaced.contains(theirs))?;
         Some(format!(
-            "{} at {} is part of another cluster of this name, {theirs}; the two never merge: stop the nodes of one, \
-             and start them with an empty --data-dir to have them join the other",
+            "{} at {} is part of another cluster of this name, {theirs}; the two never merge. Delete nothing \
+             yet: `muster doctor` compares them",
             self.name, self.http
         ))
     }

@@ -64,7 +64,7 @@ impl Picture {
             }
             (Standing::Cluster(theirs), Some(own)) => Some(format!(
                 "this node is part of cluster {own}, but the registries know {theirs} under this name; the two never \
-                 merge: give this node the right --cluster or --registry-address, or an empty --data-dir"
+                 merge. Check --cluster and --registry-address, and delete nothing yet: `muster doctor` compares them"
             )),
             _ => None,
         }

@@ -85,7 +85,7 @@ impl Electorate {
         {
             return format!(
                 "waiting for node {chosen}, which was chosen to found the cluster and is not there; if its data is \
-                 lost, start the other nodes with an empty --data-dir"
+                 lost, move this node's data directory away and restart it. Do that only on nodes that log this message"
             );
         }
         let nodes = self.nodes();
