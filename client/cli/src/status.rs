@@ -91,6 +91,13 @@ fn overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Resu
             output::line(&output::escaped(format!("{} {}.", member.name, fault.message).as_bytes()))?;
         }
     }
+    // A node that has been replaced is no longer a member, but keeps its slots until they have moved.
+    for owner in views::ring(views).unwrap_or_default().nodes {
+        if !owner.alive && owner.slots > 0 && shown.iter().all(|member| member.id != owner.id) {
+            let name = output::escaped(owner.name.as_bytes());
+            output::line(&format!("{name} ({}) is down and still owns {} slots.", node::short(owner.id), owner.slots))?;
+        }
+    }
     let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
     let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
     if !silent.is_empty() {

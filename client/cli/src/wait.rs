@@ -79,7 +79,10 @@ impl Wait {
         let patience = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
         let mut reported = Instant::now();
         let deadline = Instant::now() + patience;
-        let mut last = Failure::new(Status::NoNode, "no node has answered");
+        let mut last = match awaits_moves {
+            true => Failure::new(Status::NoNode, "the first check did not finish; it takes 2 s if any node is silent"),
+            false => Failure::new(Status::NoNode, "no node has answered"),
+        };
         let seen = loop {
             match timeout_at(deadline, condition.look(&client)).await {
                 Ok(Ok((true, seen))) => break seen,

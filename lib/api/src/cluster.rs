@@ -344,6 +344,9 @@ pub struct ActivitySample {
     pub read_percentiles: Option<Percentiles>,
     /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.
     pub lag: u64,
+    /// The same lag in milliseconds, without replicas that are down. It includes the time since the last heartbeat.
+    #[serde(default)]
+    pub lag_ms: u64,
 }
 
 /// Times of requests in milliseconds, accurate to 1 %.

@@ -57,6 +57,8 @@ pub struct MemberHealth {
     pub id: uuid::Uuid,
     /// Whether it answers probes and takes part in the cluster. If not, its lag, clock and faults are unknown.
     pub up: bool,
+    /// Whether it passes `/readyz`.
+    pub ready: bool,
     /// An upper bound on the milliseconds since it last had all committed writes. It includes the time since the last
     /// heartbeat.
     pub lag_ms: u64,

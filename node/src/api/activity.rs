@@ -81,7 +81,7 @@ impl Recorder {
         mean.into_rows()
     }
 
-    fn take_sample(&self, seconds: f64, revisions: u64, lag: u64) {
+    fn take_sample(&self, seconds: f64, revisions: u64, lag: u64, lag_ms: u64) {
         let mut all = Shard::default();
         for shard in self.shards.iter().filter_map(|shard| shard.lock().take()) {
             all.reads.0 += shard.reads.0;
@@ -97,6 +97,7 @@ impl Recorder {
             write_percentiles: all.writes.percentiles(),
             read_percentiles: all.reads.percentiles(),
             lag,
+            lag_ms,
         };
         push(&mut self.samples.lock(), sample, SAMPLES);
         push(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_STEPS);
@@ -139,7 +140,7 @@ pub(super) async fn record(app: Weak<AppState>) {
             // Neither the first catch-up nor skipped revisions count as writes. A skip drops the history.
             let oldest = app.keyspace.history().map_or(0, |history| history.oldest_revision());
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
-            app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag());
+            app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag(), app.admin.lag_ms());
         }
         drop(app);
         sleep(STEP).await;

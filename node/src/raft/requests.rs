@@ -171,7 +171,9 @@ impl Requests {
         let why = match (health.is_up(id), wants_live, health.why_must_not_leave(id)) {
             (true, false, _) => format!("{name} is alive; `muster leave` removes a live node"),
             (false, true, _) => format!("{name} does not answer; `muster remove` removes a dead node"),
-            (_, _, Some(blocker)) => format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.name(id))),
+            (_, _, Some(blocker)) => {
+                format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.label(id)))
+            }
             (_, _, None) => return Ok(()),
         };
         Err(AdminRefusal::Conflict(format!("{why}. Nothing was changed")))

@@ -313,6 +313,11 @@ impl ClusterView {
         own.or_else(|| self.node(id).map(|node| node.name)).or_else(in_ring).unwrap_or_else(|| id.to_string())
     }
 
+    /// The name and the short id of a member. A replacement often has the same name as its predecessor.
+    pub(crate) fn label(&self, id: Uuid) -> String {
+        format!("{} ({})", self.name(id), &id.to_string()[..8])
+    }
+
     /// The [names](Self::name) of members, as a sorted list for people.
     pub(crate) fn names(&self, ids: impl IntoIterator<Item = Uuid>) -> String {
         let mut names: Vec<String> = ids.into_iter().map(|id| self.name(id)).collect();

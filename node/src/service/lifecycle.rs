@@ -164,7 +164,7 @@ impl Lifecycle {
     }
 
     fn describe(&self, blockers: &[Blocker]) -> String {
-        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.name(id)));
+        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.label(id)));
         texts.collect::<Vec<_>>().join("; ")
     }
 }

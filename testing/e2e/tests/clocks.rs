@@ -123,8 +123,47 @@ async fn with_sessions() -> (Cluster, Clock) {
         cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?ttl=30m&w=all")), "v").ok().await;
     }
     // A node learns its offset in its first seconds, and only then can it tell a jump from a correction.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    for node in 0..3 {
+        wait_for_offset(&cluster, node, 0.0).await;
+    }
     (cluster, clock)
+}
+
+/// Waits until a node has measured that its clock is this many seconds ahead of the majority's.
+async fn wait_for_offset(cluster: &Cluster, node: usize, seconds: f64) {
+    eventually("the node has measured its clock", SOON, async || {
+        let offset: f64 = cluster.nodes[node].metric(&cluster.http, "muster_clock_offset_seconds").await?;
+        ((offset - seconds).abs() < 5.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
+async fn no_node_takes_a_ttl_while_no_majority_of_the_clocks_agrees() {
+    let (mut cluster, clock) = with_sessions().await;
+    cluster.nodes[1].kill();
+    let other_clock = Clock::new(&cluster.folder("other-clock")).expect("this test needs faketime");
+    other_clock.set(Shift::Behind(TWO_HOURS));
+    let mut node = cluster.nodes.remove(1);
+    node.process = other_clock.given_to(node.process);
+    cluster.nodes.insert(1, node);
+    cluster.nodes[1].start().await;
+    clock.set(Shift::Ahead(TWO_HOURS));
+    for node in &cluster.nodes {
+        eventually("the node refuses TTLs", SOON, async || {
+            cluster.http.put(node.url("/d/new?ttl=30m"), "v").send().await.ok().filter(|put| put.status == 503)
+        })
+        .await;
+    }
+    clock.set(Shift::NONE);
+    other_clock.set(Shift::NONE);
+    for node in 0..3 {
+        wait_for_offset(&cluster, node, 0.0).await;
+    }
+    for key in 0..20 {
+        cluster.http.get(cluster.nodes[0].url(&format!("/d/{key}?r=all"))).ok().await;
+    }
 }
 
 /// Checks that the last node refuses TTLs, and that all nodes still have all sessions.

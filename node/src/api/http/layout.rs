@@ -146,13 +146,9 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
     if layout.version == 0 {
         return Ok(Ring::default());
     }
-    let is_alive = |node| app.ring.live_id(&layout, node).is_some();
-    let spares = app.ring.spares();
     let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
     let health = app.admin.replication.health.current();
-    let spares_without =
-        |zone| app.ring.spares_without(|member| member.zone == zone || !health.counts_for_ring(member.id));
-    zones.retain(|zone| !zone.is_empty() && spares_without(*zone).contains(&None));
+    zones.retain(|zone| !zone.is_empty() && !health.has_ring_quorum_without_zone(zone));
     let target = layout.target();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
         slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
@@ -166,7 +162,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         id: member.id,
         name: member.name.clone(),
         zone: member.zone.clone(),
-        alive: is_alive(*number),
+        alive: health.is_up(member.id),
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),
@@ -180,7 +176,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         moving: layout.slots.iter().filter(|slot| slot.next.is_some()).count(),
         waiting: layout.slots.iter().zip(&target).filter(will_move).count(),
         unchanged_ms: whole(app.ring.unchanged_for()),
-        unavailable: spares.iter().filter(|spare| spare.is_none()).count(),
+        unavailable: health.unavailable_slots(),
         failures_tolerated: health.ring_failures_tolerated().unwrap_or_default(),
         needed_zones: zones.into_iter().map(str::to_owned).collect(),
         kept_deletes: None,

@@ -60,6 +60,11 @@ impl ClusterHealth {
         &(&self.voters() | &self.learners) | &self.ids(holders.into_iter())
     }
 
+    /// Whether a node passes `/readyz`.
+    pub(crate) fn is_ready(&self, id: Uuid) -> bool {
+        self.report(id).is_some_and(|report| report.can_serve) && !self.has_healthier_node_than(id)
+    }
+
     /// Whether clients are better off at another node, so that the faults of node `id` make it unready.
     pub(crate) fn has_healthier_node_than(&self, id: Uuid) -> bool {
         let own = self.report(id).map(NodeReport::severity).unwrap_or_default();
@@ -77,6 +82,11 @@ impl ClusterHealth {
         healthy.any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
     }
 
+    /// Whether a node has dropped its state, so that only a snapshot can restore it.
+    pub(crate) fn has_dropped_replica(&self) -> bool {
+        self.reports.values().any(|report| report.has_dropped_state)
+    }
+
     /// How many more voters may fail before `/kv` has no healthy quorum.
     pub(crate) fn kv_failures_tolerated(&self) -> usize {
         self.electorates.iter().map(|voters| self.spare_voters(voters, None).unwrap_or(0)).min().unwrap_or(0)
@@ -85,6 +95,20 @@ impl ClusterHealth {
     /// How many more nodes may fail before a slot has no healthy quorum; `None` if there is no ring.
     pub(crate) fn ring_failures_tolerated(&self) -> Option<usize> {
         self.layout.slots.iter().map(|slot| self.spare_owners(slot, None).unwrap_or(0)).min()
+    }
+
+    /// The number of slots whose requests fail, because too few of their owners are up.
+    pub(crate) fn unavailable_slots(&self) -> usize {
+        self.layout.slots.iter().filter(|slot| self.is_unavailable(slot)).count()
+    }
+
+    /// Whether every slot keeps a healthy quorum without the nodes of a zone.
+    pub(crate) fn has_ring_quorum_without_zone(&self, zone: &str) -> bool {
+        let remains = |node| match self.layout.members.get(&node) {
+            Some(member) => member.zone != zone && self.counts_for_ring(member.id),
+            None => false,
+        };
+        self.layout.slots.iter().all(|slot| slot.spare(remains).is_some())
     }
 
     /// How many more nodes may fail before either keyspace has no healthy quorum.
@@ -133,35 +157,33 @@ impl ClusterHealth {
         if self.is_changing {
             return Some(Blocker::VotersChange);
         }
-        // This also holds back a learner, which may have the last intact copy.
+        // The check of `/kv` also holds back a learner, which may have the last intact copy.
         let breaks_kv = !self.has_kv_quorum_without(id);
-        let mut unfit = BTreeSet::new();
+        let broken_slots = self.slots_that_need(id);
+        if !breaks_kv && broken_slots.is_empty() {
+            return None;
+        }
+
+        // Usually the node is needed because another node is down or has a fault.
+        let mut unfit: BTreeSet<Uuid> = broken_slots.iter().flat_map(|slot| self.unfit_holders(slot)).collect();
         if breaks_kv {
             unfit.extend(self.voters().into_iter().filter(|voter| !self.counts_for_kv(*voter)));
         }
-        let mut broken_slots = 0;
-        if let Some(number) = self.layout.number(id) {
-            for slot in &self.layout.slots {
-                if slot.is_held_by(number) && self.spare_owners(slot, Some(id)).is_none() {
-                    broken_slots += 1;
-                    unfit.extend(self.unfit_holders(slot));
-                }
-            }
-        }
         unfit.remove(&id);
         if !unfit.is_empty() {
-            self.unhealthy(unfit)
-        } else if !breaks_kv && broken_slots == 0 {
-            None
-        } else if self.staying_nodes() < MIN_VOTERS {
-            Some(Blocker::FewNodes(self.staying_nodes()))
-        } else if !breaks_kv {
-            Some(Blocker::Copies(broken_slots))
-        } else if self.wanted_voters < MIN_VOTERS {
-            Some(Blocker::FewVoters(self.wanted_voters))
-        } else {
-            Some(Blocker::VotersChange)
+            return self.unhealthy(unfit);
         }
+
+        // All other nodes are healthy, so there are too few copies.
+        Some(if self.staying_nodes() < MIN_VOTERS {
+            Blocker::FewNodes(self.staying_nodes())
+        } else if !breaks_kv {
+            Blocker::Copies(broken_slots.len())
+        } else if self.wanted_voters < MIN_VOTERS {
+            Blocker::FewVoters(self.wanted_voters)
+        } else {
+            Blocker::VotersChange
+        })
     }
 
     /// Returns the reason why a member cannot be removed. A live member hands its data over first, and a dead one cannot.
@@ -203,8 +225,8 @@ impl ClusterHealth {
 
     /// Lists the reasons why the new node `id` is not ready yet. An orchestrator stops the next node as soon as it is.
     ///
-    /// The faults of other nodes that are up are no reason: those nodes still have their data, and the new node may be
-    /// their replacement. Nor is a cluster that is too small to tolerate a failure.
+    /// The fault of another node counts only if it leaves a slot without a healthy quorum, because the new node may be
+    /// that node's replacement. A cluster that is too small to tolerate a failure is no reason to wait either.
     pub(crate) fn why_new_node_waits(&self, id: Uuid) -> Vec<Blocker> {
         let mut blockers = Vec::new();
         for blocker in self.blockers() {
@@ -224,10 +246,17 @@ impl ClusterHealth {
                 | Blocker::NoMajority(_) => {}
             }
         }
-        blockers.extend(self.lost_slots(|slot| slot.spare(|node| self.is_owner_up(node)).is_none()));
-        if !self.report(id).is_some_and(NodeReport::is_healthy) {
-            blockers.extend(self.unhealthy([id].into()));
+        blockers.extend(self.lost_slots(|slot| self.is_unavailable(slot)));
+        let mut unhealthy = BTreeSet::new();
+        for slot in &self.layout.slots {
+            if !self.is_unavailable(slot) && self.spare_owners(slot, None).is_none() {
+                unhealthy.extend(self.unfit_holders(slot).filter(|holder| self.is_up(*holder)));
+            }
         }
+        if !self.report(id).is_some_and(NodeReport::is_healthy) {
+            unhealthy.insert(id);
+        }
+        blockers.extend(self.unhealthy(unhealthy));
         blockers
     }
 
@@ -260,6 +289,13 @@ impl ClusterHealth {
         let mut gone = self.ids(exposed.iter().flat_map(|slot| slot.holders()));
         gone.retain(|id| !self.stays(*id));
         Some(if gone.is_empty() { Blocker::Copies(exposed.len()) } else { Blocker::Slots(gone, exposed.len()) })
+    }
+
+    /// The slots that a node holds, and that have no healthy quorum without it.
+    fn slots_that_need(&self, id: Uuid) -> Vec<&Slot> {
+        let Some(number) = self.layout.number(id) else { return Vec::new() };
+        let held = self.layout.slots.iter().filter(|slot| slot.is_held_by(number));
+        held.filter(|slot| self.spare_owners(slot, Some(id)).is_none()).collect()
     }
 
     /// The slots that can move, and that have no spare among the nodes that stay.
@@ -318,14 +354,17 @@ impl ClusterHealth {
         self.report(id).is_some_and(NodeReport::counts_for_kv)
     }
 
-    /// Whether a quorum of the ring may rely on a node.
-    pub(crate) fn counts_for_ring(&self, id: Uuid) -> bool {
+    fn counts_for_ring(&self, id: Uuid) -> bool {
         self.report(id).is_some_and(NodeReport::counts_for_ring)
     }
 
     /// Whether a node cannot take slots: it has no room for them, or does not get the layouts.
     fn cannot_receive(&self, id: Uuid) -> bool {
         self.report(id).is_some_and(|report| report.is_full || report.lag.is_far())
+    }
+
+    fn is_unavailable(&self, slot: &Slot) -> bool {
+        slot.spare(|node| self.is_owner_up(node)).is_none()
     }
 
     /// Whether too few of a slot's owners are up to move it.

@@ -77,8 +77,7 @@ impl ClusterHealth {
     }
 
     fn ready(&self) -> Vec<u32> {
-        let is_ready = |id| self.report(id).is_some_and(|report| report.can_serve) && !self.has_healthier_node_than(id);
-        (1..=5).filter(|number| is_ready(id(*number))).collect()
+        (1..=5).filter(|number| self.is_ready(id(*number))).collect()
     }
 }
 
@@ -146,6 +145,10 @@ fn a_new_node_waits_for_the_ring_but_not_for_a_larger_or_healthier_cluster() {
     assert_eq!(waits(cluster(&[1, 2], &[1], &[1])), []);
     assert_eq!(waits(ClusterHealth { wanted_voters: 1, ..cluster(ALL, &[1], ALL) }), []);
     assert_eq!(waits(cluster(ALL, ALL, ALL).with(3, corrupt)), []);
+    for fault in FAULTS {
+        let no_quorum = waits(cluster(ALL, ALL, ALL).with(1, fault).with(3, fault));
+        assert!(matches!(&no_quorum[..], [Blocker::Unhealthy(nodes)] if nodes.keys().eq(&ids(&[1, 3]))));
+    }
 
     let mut stuck = cluster(ALL, ALL, &[1, 2, 4]).with(3, full);
     let owners = ALL.iter().copied().map(NodeNumber).collect();

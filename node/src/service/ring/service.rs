@@ -1,6 +1,5 @@
 //! The ring keyspace of this node: it starts the parts, and passes calls on to them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use futures_util::future::join_all;
 use muster_api::ring::Repair;
 use muster_common::metrics::Page;
 use muster_ring_core::record::{milliseconds, timestamp};
-use muster_ring_core::{Layout, Member, NodeNumber, Record, Version};
+use muster_ring_core::{Layout, NodeNumber, Record, Version};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -165,13 +164,14 @@ impl Ring {
     /// Begins to read all records. It fails at once if some are certainly out of reach.
     pub(crate) async fn scan(&self) -> Result<RingScan, RingError> {
         self.planner.find_ring().await?;
-        let spares = self.spares();
-        if !spares.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
+        let layout = self.layout();
+        if !layout.slots.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
             return Err(RingError::NotReady("not all nodes run release 3.8 or later".to_owned()));
         }
-        match spares.iter().filter(|spare| spare.is_none()).count() {
+        let is_alive = |node| self.live_id(&layout, node).is_some();
+        match layout.slots.iter().filter(|slot| slot.spare(is_alive).is_none()).count() {
             0 => Ok(RingScan::new(self.shared.clone())),
-            lost => Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", spares.len()))),
+            lost => Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", layout.slots.len()))),
         }
     }
 
@@ -237,19 +237,6 @@ impl Ring {
     /// The id of a member, if gossip sees it alive.
     pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
         self.shared.live_id(layout, node)
-    }
-
-    /// For each slot, how many more of its owners may fail according to gossip. `None`: it has no majority.
-    pub(crate) fn spares(&self) -> Vec<Option<usize>> {
-        self.spares_without(|_| false)
-    }
-
-    /// Like [`Self::spares`], after the failure of some members.
-    pub(crate) fn spares_without(&self, fails: impl Fn(&Member) -> bool) -> Vec<Option<usize>> {
-        let layout = self.layout();
-        let alive = layout.members.iter().filter(|(_, member)| self.is_alive(member.id) && !fails(member));
-        let alive: BTreeSet<&NodeNumber> = alive.map(|(number, _)| number).collect();
-        layout.slots.iter().map(|slot| slot.spare(|node| alive.contains(&node))).collect()
     }
 
     /// The copy of a key at each node that should have one; `None`: the node does not answer.

@@ -5,7 +5,7 @@ const percentiles = field => ({ "median": sample => sample[field]?.p50, "99th pe
 // The title, the unit and the series of each chart.
 const CHARTS = [
   ["Requests per second", count, { "writes to /kv, all nodes": sample => sample.writes, "reads here": sample => sample.reads }],
-  ["Replication lag", count, { "log entries": sample => sample.lag }],
+  ["Replication lag", millis, { "behind the leader": sample => sample.lag_ms }],
   ["Time of writes here", millis, percentiles("write_percentiles")],
   ["Time of reads here", millis, percentiles("read_percentiles")],
 ];

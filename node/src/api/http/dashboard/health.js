@@ -96,6 +96,7 @@ function stateOf(member, status, faults) {
   if (status.disk.full) return ["critical", "disk full"];
   if (!status.leader) return ["warning", "knows no leader"];
   if (faults.length) return ["warning", FAULT_NAMES[faults[0].kind] ?? "unhealthy"];
+  if (status.health?.some(own => own.id === status.id && !own.ready)) return ["warning", "not ready"];
   return ["good", status.role ?? "joining"];
 }
 

@@ -1,0 +1,130 @@
+//! The checks behind `/readyz`, `/health` and gRPC's health service.
+
+use std::collections::BTreeMap;
+
+use muster_api::health::{Check, FaultKind};
+use muster_cluster::swim;
+
+use super::admin::Admin;
+use crate::storage::{DiskSpace, StorageStatus};
+
+impl Admin {
+    /// The checks of `/readyz`.
+    pub(crate) fn health_checks(&self) -> BTreeMap<String, Check> {
+        let leader = match self.leader() {
+            Some(leader) => Check { ok: true, message: format!("{} leads in term {}", leader.name, leader.term) },
+            None => Check { ok: false, message: self.no_leader_reason() },
+        };
+        let disk = self.check_disk();
+        let cluster_id = self.view.cluster_id();
+        let cluster = match (self.trouble(), self.others()) {
+            (Some(trouble), _) => Check { ok: false, message: trouble },
+            // Only a warning: one stray node must not make load balancers drop every member of a working cluster.
+            (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
+            (None, None) => match cluster_id {
+                Some(id) => Check { ok: true, message: format!("part of cluster {id}") },
+                None => Check { ok: false, message: "not part of a cluster yet".to_owned() },
+            },
+        };
+        let replica = if self.view.has_dropped_state() {
+            Check::failed("this node has dropped its outdated data, and waits for a snapshot")
+        } else if self.replication.reads.has_caught_up() {
+            Check::passed("this node has caught up with the others since its start")
+        } else {
+            Check::failed("this node has yet to catch up with the others")
+        };
+        let takeover = self.lifecycle.takeover();
+        let checks =
+            [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
+        checks.into_iter().chain(self.fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
+    }
+
+    /// The checks that fail only while a healthier node is ready, so that small faults never empty a load balancer.
+    fn fault_checks(&self) -> [(&'static str, Check); 3] {
+        let me = self.view.me();
+        let health = self.replication.health.current();
+        let (faults, is_excused) = match health.report(me) {
+            Some(report) => (report.faults(), !health.has_healthier_node_than(me)),
+            None => (self.replication.health.own_report(None).faults(), false),
+        };
+        let check = |kind: FaultKind, passed: &str| match faults.iter().find(|fault| fault.kind == kind) {
+            None => Check::passed(passed),
+            Some(fault) if is_excused => {
+                Check::passed(format!("this node {}, but no healthier node is ready", fault.message))
+            }
+            Some(fault) => Check::failed(format!("this node {}; see `muster doctor`", fault.message)),
+        };
+        [
+            ("lag", check(FaultKind::Lag, "this node is not far behind the leader")),
+            ("corruption", check(FaultKind::Corruption, "no corrupt file is known")),
+            ("clock", check(FaultKind::Clock, "no offset from the majority's clock is known")),
+        ]
+    }
+
+    /// The check of `/readyz/ring`: whether this node can serve all keys of the ring.
+    pub(crate) fn check_ring(&self) -> Check {
+        let takeover = self.lifecycle.takeover();
+        if !takeover.ok {
+            return takeover;
+        }
+        if let Some((_, failed)) = self.fault_checks().into_iter().find(|(_, check)| !check.ok) {
+            return failed;
+        }
+        let slots = self.ring.layout().slots.len();
+        if slots == 0 && self.leader().is_none() {
+            return Check::failed("the ring does not exist yet, and only a leader can create it");
+        }
+        if !self.view.may_vote() {
+            return Check::failed(self.no_leader_reason());
+        }
+        match self.replication.health.current().unavailable_slots() {
+            0 => Check::passed("each slot has a live majority"),
+            unavailable => Check::failed(format!("{unavailable} of {slots} slots have too few live owners")),
+        }
+    }
+
+    fn check_disk(&self) -> Check {
+        let StorageStatus { failed, disk, .. } = self.storage.status();
+        let free = disk.free_bytes >> 20;
+        let needed = disk.needed_bytes >> 20;
+        let full = format!("the disk is full: {free} MiB are free, {needed} MiB are needed");
+        match (failed, disk.stalled(), disk.space) {
+            (Some(why), ..) => Check::failed(format!("{why}; restart the node once the disk works")),
+            (None, Some(since), _) => Check::failed(format!(
+                "the disk has not answered for {} s; this node neither leads nor acknowledges writes until it does",
+                since.as_secs()
+            )),
+            (None, None, DiskSpace::Critical) => {
+                Check::failed(format!("{full}; this node serves reads, and takes writes once there is space"))
+            }
+            // All replicas fill up together. Load balancers must still pass on the deletes that free the space.
+            (None, None, DiskSpace::Low) => Check::passed(format!(
+                "{full}; this node serves reads and deletes, and takes new values once there is space"
+            )),
+            (None, None, DiskSpace::Ok) => Check::passed(format!("{free} MiB are free")),
+        }
+    }
+
+    /// Whether this node refuses new values for lack of space.
+    pub(crate) fn is_full(&self) -> bool {
+        self.storage.disk().borrow().is_full()
+    }
+
+    /// The reason why this node takes no part in the cluster, for people.
+    pub(super) fn trouble(&self) -> Option<String> {
+        let disqualification = self.replication.guard.eligibility().borrow().why_barred();
+        disqualification.or_else(|| self.waits_for.borrow().clone())
+    }
+
+    /// A warning about other clusters of this name that registries or gossip know, for people.
+    fn others(&self) -> Option<String> {
+        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().trouble());
+        registries.or_else(|| {
+            let own = self.view.cluster_id();
+            let replaced = self.view.replaced();
+            let roster = self.roster.borrow();
+            let mut alive = roster.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
+            alive.find_map(|entry| entry.card.told_of_another(own, &replaced))
+        })
+    }
+}
