@@ -134,17 +134,17 @@ async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_read_of_a_corrupt_ring_value_marks_its_owner() {
-    let mut cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3).await;
     ask(&cluster, 0, &["ring", "put", "small", "v"]).await.exits(0);
     ask(&cluster, 0, &["wait", "safe-to-stop", "--timeout", "30s"]).await.exits(0);
-    cluster.http.put(cluster.nodes[0].url("/d/large?w=all"), vec![7; 50_000]).ok().await;
-    // The restart empties the caches.
-    cluster.nodes[2].stop().await;
-    cluster.nodes[2].start().await;
-    for file in std::fs::read_dir(cluster.nodes[2].dir().join("ring/state/1/values")).unwrap() {
-        std::fs::File::options().write(true).open(file.unwrap().path()).unwrap().write_all_at(b"rot", 1_000).unwrap();
-    }
-    assert_eq!(cluster.http.get(cluster.nodes[2].url("/d/large")).ok().await.text().len(), 50_000);
+    cluster.http.put(cluster.nodes[0].url("/d/large?w=all"), vec![7; 1 << 20]).ok().await;
+    let node = &cluster.nodes[2];
+    let file = node.dir().join(format!("ring/state/1/values/{:020}", 0));
+    eventually("a read finds the corruption", SOON, async || {
+        std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
+        cluster.http.get(node.url("/d/large?r=all")).send().await.ok().filter(|answer| !answer.is_ok())
+    })
+    .await;
     only_problem(&cluster, 0, "has corrupt data in ring/state/1/values/").await;
 }
 
