@@ -16,7 +16,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector};
+use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector, timestamp};
 
 /// The most pairs of a context: enough for the siblings of both sides of a partition.
 pub(crate) const MAX_PAIRS: usize = 2 * MAX_SIBLINGS;
@@ -27,8 +27,10 @@ const THROUGH: u8 = 1;
 const ONLY: u8 = 2;
 const PAIR: usize = 16;
 const CHECKSUM: usize = 4;
-/// Any client can compute a checksum. No clock reaches these timestamps, and no later write could exceed the highest.
-const IMPOSSIBLE: u64 = 1 << 63;
+/// Any client can compute a checksum, and a write's timestamp exceeds those of its context. So the limit for timestamps
+/// moves with the clock, or a context just below it would make the key's later contexts invalid. A century leaves room
+/// for the timestamps of a wrong clock.
+const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 /// The versions that a write replaces. Releases before 3.6 can decode only the first two variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,18 +80,19 @@ impl Seen {
         }
     }
 
-    /// Parses a [`Record::context`].
+    /// Parses a [`Record::context`]. `now_ms` is the wall-clock time in milliseconds since 1970.
     ///
     /// # Errors
     /// When the text is damaged or too long, or belongs to another key or release.
-    pub fn from_context(text: &str, key: &[u8]) -> Result<Self, ContextError> {
+    pub fn from_context(text: &str, key: &[u8], now_ms: u64) -> Result<Self, ContextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| ContextError)?;
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(ContextError)?;
         let (form, pairs) = content.split_first().ok_or(ContextError)?;
         let (pairs, []) = pairs.as_chunks::<PAIR>() else { return Err(ContextError) };
         let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
         let dots = || pairs.iter().map(|pair| Dot { actor: Actor(number(&pair[..8])), timestamp: number(&pair[8..]) });
-        if checksum(key, content) != *sum || pairs.len() > MAX_PAIRS || dots().any(|dot| dot.timestamp >= IMPOSSIBLE) {
+        let limit = timestamp(now_ms.saturating_add(MAX_AHEAD_MS));
+        if checksum(key, content) != *sum || pairs.len() > MAX_PAIRS || dots().any(|dot| dot.timestamp > limit) {
             return Err(ContextError);
         }
         match *form {
@@ -143,7 +146,7 @@ mod tests {
                 put(&mut record, id, *actor, Seen::nothing());
             }
             let knows = |version: &Version| writes[version.write as usize].1;
-            let seen = Seen::from_context(&record.context(KEY, knows), KEY).unwrap();
+            let seen = Seen::from_context(&record.context(KEY, knows), KEY, 0).unwrap();
             prop_assert!(record.versions().iter().all(|version| seen.covers(version.dot) == knows(version)));
         }
     }
@@ -174,15 +177,15 @@ mod tests {
         for at in 0..text.len() {
             let mut damaged = text.clone().into_bytes();
             damaged[at] = if damaged[at] == b'A' { b'B' } else { b'A' };
-            assert_eq!(Seen::from_context(&String::from_utf8(damaged).unwrap(), KEY), Err(ContextError), "{at}");
+            assert_eq!(Seen::from_context(&String::from_utf8(damaged).unwrap(), KEY, 0), Err(ContextError), "{at}");
         }
-        assert_eq!(Seen::from_context(&text, b"cart/8"), Err(ContextError));
-        let forged = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: u64::MAX }], KEY);
+        assert_eq!(Seen::from_context(&text, b"cart/8", 0), Err(ContextError));
+        let forged = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);
         let mut long = vec![THROUGH; 1 + PAIR * (MAX_PAIRS + 1)];
         long.extend(checksum(KEY, &long));
         let long = URL_SAFE_NO_PAD.encode(long);
         for wrong in ["", "none", "AAAA", "=", &text[..20], &format!("{text}AAAA"), &forged, &long] {
-            assert_eq!(Seen::from_context(wrong, KEY), Err(ContextError), "{wrong}");
+            assert_eq!(Seen::from_context(wrong, KEY, 0), Err(ContextError), "{wrong}");
         }
     }
 }

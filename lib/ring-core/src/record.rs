@@ -231,13 +231,16 @@ impl Record {
     /// When the record has too many versions that the writer has not seen, or too long ones. Nothing changes then.
     pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
         let Write { id, actor, now, seen, value, metadata, .. } = write;
-        let keeps = |version: &Version| !seen.covers(version.dot);
-        let kept: Vec<&Version> = self.versions.iter().filter(|version| keeps(version)).collect();
-        let bytes: usize = kept.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
-        if kept.len() >= MAX_SIBLINGS || bytes > MAX_SIBLING_BYTES {
+        let mut kept = self.versions.clone();
+        kept.retain(|version| !seen.covers(version.dot));
+        if !has_room(&kept) {
+            // No reader sees deletes and expired values, so they must not keep a write out.
+            kept.retain(|version| version.value.is_some() && version.metadata.expires.is_none_or(|end| end >= now));
+        }
+        if !has_room(&kept) {
             return Err(TooManySiblings);
         }
-        self.versions.retain(|version| keeps(version));
+        self.versions = kept;
         // A client may have read from an owner that this one has not heard of. But clients can invent actors, so a long
         // vector takes no more. The versions that the client has read there then return as siblings.
         if let Seen::Through(seen) = &seen
@@ -311,6 +314,12 @@ impl Record {
             self.versions.retain(|version| writes.insert(version.write));
         }
     }
+}
+
+/// Whether a record with these versions may get another one.
+fn has_room(versions: &[Version]) -> bool {
+    let bytes: usize = versions.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
+    versions.len() < MAX_SIBLINGS && bytes <= MAX_SIBLING_BYTES
 }
 
 #[cfg(test)]
@@ -417,11 +426,15 @@ mod tests {
     fn writers_that_never_read_are_refused_at_last() {
         let mut record = Record::default();
         let none = Some(VersionVector::default());
+        let metadata = Metadata { expires: Some(1_000), ..Metadata::default() };
         for id in 0..MAX_SIBLINGS as u64 {
-            record.write(write(id, 1, none.clone())).unwrap();
+            let value = Some(Bytes::new());
+            record.write(Write { value, metadata: metadata.clone(), ..write(id, 1, none.clone()) }).unwrap();
         }
-        assert_eq!(record.write(write(1000, 1, none)), Err(TooManySiblings));
+        assert_eq!(record.write(write(1000, 1, none.clone())), Err(TooManySiblings));
         assert_eq!(record.versions().len(), MAX_SIBLINGS);
+        let after_expiry = Write { now: 1_001, ..write(1000, 1, none) };
+        record.clone().write(after_expiry).unwrap();
         record.write(write(1000, 1, None)).unwrap();
         assert_eq!(record.versions().len(), 1);
         let value = Some(Bytes::from(vec![0u8; MAX_SIBLING_BYTES + 1]));

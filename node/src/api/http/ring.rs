@@ -200,7 +200,7 @@ pub(super) async fn put(
     let content_type = content_type(request)?;
     let mut query = Query::parse(request.query_string())?;
     let ttl = query.duration("ttl")?.map(lease::millis).transpose()?;
-    let options = write_options(request, query, key.as_str())?;
+    let options = write_options(app, request, query, key.as_str())?;
     // Held until the write is answered, because the bytes are in memory until then.
     let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
     allowed(app, request, raw_key, Access::Write)?;
@@ -224,7 +224,7 @@ pub(super) async fn put(
 ))]
 pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = allowed(app, request, raw_key, Access::Write)?;
-    let options = write_options(request, Query::parse(request.query_string())?, key.as_str())?;
+    let options = write_options(app, request, Query::parse(request.query_string())?, key.as_str())?;
     write(app, key, None, Metadata::default(), options).await
 }
 
@@ -267,7 +267,12 @@ struct WriteOptions {
     timeout: Duration,
 }
 
-fn write_options(request: &HttpRequest, mut query: Query<'_>, key: &str) -> Result<WriteOptions, ApiError> {
+fn write_options(
+    app: &AppState,
+    request: &HttpRequest,
+    mut query: Query<'_>,
+    key: &str,
+) -> Result<WriteOptions, ApiError> {
     let (consistency, timeout) = options(&mut query, "w")?;
     let sent_before = query.duration("sent_before")?;
     query.finish()?;
@@ -276,7 +281,8 @@ fn write_options(request: &HttpRequest, mut query: Query<'_>, key: &str) -> Resu
         None => Seen::All,
         Some(Ok(NOTHING)) => Seen::nothing(),
         Some(text) => {
-            let seen = Seen::from_context(text.unwrap_or_default(), key.as_bytes());
+            let now_ms = app.keyspace.clock().now().as_millis() as u64;
+            let seen = Seen::from_context(text.unwrap_or_default(), key.as_bytes(), now_ms);
             seen.map_err(|error| ApiError::bad_request(error.to_string()))?
         }
     };
