@@ -51,6 +51,8 @@ pub struct Timer {
     pub deadline: Instant,
     /// The stamp of the entry that granted or last renewed it, in milliseconds.
     stamp_ms: u64,
+    /// The term in which it was granted, if this node has applied the grant since its start.
+    pub granted_in: Option<u64>,
     /// Whether an outage has moved the deadline since the last renewal.
     was_postponed: bool,
 }
@@ -59,7 +61,14 @@ impl Timer {
     /// Starts the time of a lease whose last entry in the log has this stamp.
     pub fn new(ttl: Duration, is_of_a_key: bool, stamp_ms: u64, now: Instant) -> Self {
         let ttl = ttl.min(MAX_TTL);
-        Self { ttl, is_logged: is_of_a_key || ttl >= LONG, deadline: now + ttl, stamp_ms, was_postponed: false }
+        Self {
+            ttl,
+            is_logged: is_of_a_key || ttl >= LONG,
+            deadline: now + ttl,
+            stamp_ms,
+            granted_in: None,
+            was_postponed: false,
+        }
     }
 
     /// Gives back the time of an outage that ends now. A part of each further outage counts, so that an abandoned lease
@@ -104,7 +113,8 @@ impl Lessor {
             return;
         }
         self.term = Some(term);
-        for timer in self.timers.values_mut() {
+        // No earlier leader can have renewed a lease that was granted in this term.
+        for timer in self.timers.values_mut().filter(|timer| timer.granted_in != Some(term)) {
             let age = Duration::from_millis(stamp_ms.saturating_sub(timer.stamp_ms));
             timer.deadline = match timer.is_logged {
                 // This node may have started long after the grant. Stamps never run faster than time.

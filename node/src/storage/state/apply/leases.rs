@@ -47,7 +47,9 @@ impl Applier<'_> {
     /// Starts the time of a lease with the present entry.
     fn start(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
         let lease = Lease { index: self.position.index, stamp_ms: self.progress.applied.stamp_ms, ..lease };
-        self.batch.timers.push((id, Some(lease.timer())));
+        let mut timer = lease.timer();
+        timer.granted_in = Some(self.position.term);
+        self.batch.timers.push((id, Some(timer)));
         self.set(rows::lease_row(id), Some(encode(&lease)?));
         Ok(())
     }
