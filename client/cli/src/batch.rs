@@ -28,6 +28,22 @@ pub(crate) enum Skipped {
     LeaseEnded,
     /// The user may not write all keys of the lease.
     LeaseForbidden,
+    /// The lease is the TTL of a key, to which no write can attach.
+    Ttl,
+    /// The key may belong to a lock.
+    Lock,
+}
+
+impl Skipped {
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::ConditionFailed => "it has changed after the preview",
+            Self::LeaseEnded => "its lease has ended",
+            Self::LeaseForbidden => "its lease has keys that you may not write",
+            Self::Ttl => "its old value has a TTL, which a write cannot keep",
+            Self::Lock => "it ends in the id of its lease, as the key of a lock does",
+        }
+    }
 }
 
 /// Writes that are not sent yet.
@@ -65,7 +81,10 @@ impl Batch {
                     parts.extend([back, front]);
                 }
                 Ok(false) => skipped.push((first.key.clone(), Skipped::ConditionFailed)),
-                Err(Error::Refused { code: Conflict | NotFound, .. }) if first.has_lease() => {
+                Err(Error::Refused { code: Conflict, .. }) if first.has_lease() => {
+                    skipped.push((first.key.clone(), Skipped::Ttl));
+                }
+                Err(Error::Refused { code: NotFound, .. }) if first.has_lease() => {
                     skipped.push((first.key.clone(), Skipped::LeaseEnded));
                 }
                 Err(Error::Refused { code: Forbidden, .. }) if first.has_lease() => {

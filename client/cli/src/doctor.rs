@@ -91,7 +91,7 @@ fn show(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(),
                     Level::Note => Tone::Strong,
                 };
                 let level = output::paint(&format!("{:<8}", finding.level.name()), tone, colour);
-                output::line(&format!("{level}  {}", output::escaped(finding.what.as_bytes())))?;
+                output::line(&format!("{level}  {}", output::sanitized(&finding.what)))?;
                 if !finding.advice.is_empty() {
                     output::line(&format!("          {}", finding.advice))?;
                 }

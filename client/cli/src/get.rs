@@ -33,6 +33,10 @@ pub(crate) struct Get {
     #[command(flatten)]
     as_of: AsOf,
 
+    /// Only for a helpful error, because etcdctl has this flag.
+    #[arg(long, hide = true)]
+    prefix: bool,
+
     /// Have a majority confirm that there is no newer value
     #[arg(long, conflicts_with = "max_staleness")]
     linearizable: bool,
@@ -64,6 +68,12 @@ struct Shown<'a> {
 
 impl Get {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        if self.prefix {
+            return Err(Failure::new(
+                Status::Usage,
+                "`get` reads one key; `muster list PREFIX` reads all keys with a prefix",
+            ));
+        }
         let mut get = client.get(self.key.clone());
         let revision = self.as_of.revision(client).await?;
         if let Some(revision) = revision {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::Outcome;
 use muster_client::api::cluster::MemberState;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -55,7 +56,9 @@ impl Leave {
             let name = output::escaped(member.name.as_bytes());
             return Err(Failure::new(Status::Failed, format!("{name} has already left the cluster")));
         }
-        if let Err(error) = client.leave(member.id).await {
+        if let Err(error) = client.leave(member.id).await
+            && !(error.outcome() == Outcome::Unknown && has_left(client, member.id).await)
+        {
             // Moving the data can take longer than a request may.
             let nodes = client.ring().layout().await.map(|ring| ring.nodes).unwrap_or_default();
             // A dead node loses its slots too, but it does not leave.
@@ -87,6 +90,16 @@ impl Remove {
             false => "was removed from the cluster. Delete its data dir or volume before you start a node there again.",
         };
         report(&member.name, member.id, next, format)
+    }
+}
+
+/// Checks whether a member has left although the request got no response. A node that leaves closes its connections.
+async fn has_left(client: &Client, id: Uuid) -> bool {
+    sleep(POLL_INTERVAL).await;
+    match client.members().await {
+        Ok(list) => list.members.iter().all(|member| member.id != id || member.role.is_none()),
+        // The client knows no other node than the one that has left.
+        Err(error) => error.to_string().contains("has left its cluster"),
     }
 }
 

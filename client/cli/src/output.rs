@@ -153,13 +153,20 @@ pub(crate) fn cell(value: &[u8]) -> String {
     shown
 }
 
-/// Escapes control characters, and bytes that are not UTF-8. They could break a table or control the terminal.
+/// Escapes control characters, and bytes that are not UTF-8, which could break a table or control the terminal. It also
+/// doubles backslashes, so that different values never look the same.
 pub(crate) fn escaped(value: &[u8]) -> String {
-    let escape = |chunk: std::str::Utf8Chunk<'_>| {
-        let valid: String = chunk.valid().chars().flat_map(printable).collect();
-        format!("{valid}{}", chunk.invalid().escape_ascii())
-    };
-    value.utf8_chunks().map(escape).collect()
+    let mut text = String::new();
+    for chunk in value.utf8_chunks() {
+        text += &sanitized(&chunk.valid().replace('\\', r"\\"));
+        text += &chunk.invalid().escape_ascii().to_string();
+    }
+    text
+}
+
+/// Escapes the control characters of a message, but leaves its backslashes alone.
+pub(crate) fn sanitized(text: &str) -> String {
+    text.chars().flat_map(printable).collect()
 }
 
 /// Escapes a control character, or one that is invisible or changes the direction of text.
@@ -198,6 +205,7 @@ mod tests {
         assert_eq!(cell(b"a\nb\x1b[31m"), "a\\nb\\u{1b}[31m");
         assert_eq!(cell(&[b'x'; 100]).chars().count(), 61);
         assert_eq!(escaped(&[b'\t'; 100]).len(), 200);
+        assert_ne!(escaped(b"a\nb"), escaped(br"a\nb"));
         assert_eq!(escaped("a\u{202e}b ä".as_bytes()), "a\\u{202e}b ä");
     }
 

@@ -3,7 +3,7 @@
 //! The command compares two listings: at the target revision, and at the revision of the preview. It does so twice, for
 //! the preview and for the writes, so it keeps only one page of each listing in memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::str::FromStr;
 use std::time::Instant;
@@ -31,12 +31,12 @@ const SHOWN_KEYS: usize = 20;
 /// Bring the keys with a prefix back to an earlier state
 ///
 /// It shows what would change, asks, and writes the old state as new revisions. It leaves a key alone if the key has
-/// changed after the preview, or if its lease has ended. It names these keys, and then exits with 4.
+/// changed after the preview, if its lease has ended, or if it belongs to a lock. It names these keys, and then exits with 4.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster revert config/ --to 10m
   muster revert config/ --to 2026-12-29T09:30:00Z --dry-run
-  muster revert config/ --to 4711 --yes")]
+  muster revert config/ --to 4711 --only-missing --yes")]
 pub(crate) struct Revert {
     /// Revert the keys of /kv that start with this prefix, except for locks
     #[arg(value_parser = crate::key())]
@@ -45,6 +45,10 @@ pub(crate) struct Revert {
     /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
     #[arg(long, value_name = "WHEN")]
     to: Target,
+
+    /// Only bring back keys that are missing now. Never change or delete a key
+    #[arg(long)]
+    only_missing: bool,
 
     /// Do not ask
     #[arg(long, short)]
@@ -76,7 +80,7 @@ impl Revert {
             Target::Time(time) => client.revision_at(Some(time)).await?,
         };
         let present = client.revision_at(None).await?;
-        let differences = Differences::new(client, &self.prefix, target, present).await?;
+        let differences = Differences::new(client, &self.prefix, target, present, self.only_missing).await?;
         if differences.old.next.is_none() && differences.present.next.is_none() {
             output::remark("/kv has no key with this prefix, now or at the target. For the ring, use a backup.");
         }
@@ -85,14 +89,16 @@ impl Revert {
         }
         let heading = format!("from revision {present} back to revision {target}:");
         say(format, &heading, json!({ "from": present, "to": target }))?;
-        let Preview { total, skip, leased } = self.preview(client, differences.clone(), format).await?;
+        let preview = self.preview(client, differences.clone(), format).await?;
+        let (total, skip, leased) = (preview.total(), preview.of(Action::Skip), preview.leased);
         if self.dry_run {
             return Ok(());
         }
-        if skip == total {
+        // If all keys are skipped, the run below only names those that the preview has left out.
+        if skip == total && skip <= SHOWN_KEYS {
             return outcome(skip);
         }
-        if !self.yes {
+        if !self.yes && skip < total {
             confirm()?;
         }
         let skipped = self.write(client, differences, total, format).await;
@@ -107,32 +113,40 @@ impl Revert {
         outcome(skipped)
     }
 
-    async fn preview(&self, client: &Client, mut differences: Differences, format: Format) -> Result<Preview, Failure> {
-        let mut progress = Progress::of_keys("comparing", None);
-        let mut counts = [0; 4];
-        let mut total = 0;
-        let mut leased = 0;
-        while let Some(steps) = next_steps(client, &mut differences).await? {
-            for Step { key, action, is_leased_now, .. } in steps {
-                counts[action as usize] += 1;
-                total += 1;
-                leased += usize::from(is_leased_now && action != Action::Skip);
-                if self.dry_run || total <= SHOWN_KEYS {
-                    progress.erase();
-                    let line = format!("  {} {}", action.verb(), output::escaped(key.as_bytes()));
-                    say(format, &line, json!({ "key": key, "action": action.verb() }))?;
-                }
-                progress.advance(1);
+    /// Lists the steps that destroy newer data first, so that a long list of harmless steps cannot hide them.
+    async fn preview(&self, client: &Client, differences: Differences, format: Format) -> Result<Preview, Failure> {
+        let mut preview = Preview::default();
+        let mut first_steps = Vec::new();
+        for_each_step(client, differences.clone(), |step| {
+            if preview.count(&step) <= SHOWN_KEYS {
+                first_steps.push(step);
             }
+            Ok(())
+        })
+        .await?;
+
+        if self.dry_run && preview.total() > SHOWN_KEYS {
+            // All steps may not fit in memory, so each action takes a pass of its own.
+            for action in Action::ALL.into_iter().filter(|action| preview.of(*action) > 0) {
+                let show = |step: Step| if step.action == action { step.show(format) } else { Ok(()) };
+                for_each_step(client, differences.clone(), show).await?;
+            }
+        } else {
+            first_steps.sort_by_key(|step| step.action as usize);
+            first_steps.iter().take(SHOWN_KEYS).try_for_each(|step| step.show(format))?;
         }
-        drop(progress);
-        let [create, change, delete, skip] = counts;
+
+        let [delete, change, skip, create] = preview.counts;
+        let leased = preview.leased;
         let mut line = format!("{create} to create, {change} to change, {delete} to delete");
         if skip > 0 {
-            line += &format!(", {skip} to skip because a lease has ended or is not yours");
+            line += &format!(", {skip} to skip");
         }
-        if total > SHOWN_KEYS && !self.dry_run {
+        if preview.total() > SHOWN_KEYS && !self.dry_run {
             line += "; --dry-run lists them all";
+        }
+        if delete + change > 0 && create > 0 {
+            line += "\nWith --only-missing, the revert only creates keys, and keeps all newer writes.";
         }
         if leased > 0 {
             let keys = output::count(leased, "key has", "keys have");
@@ -141,7 +155,7 @@ impl Revert {
         }
         let counts = json!({ "create": create, "change": change, "delete": delete, "skip": skip, "leased": leased });
         say(format, &line, counts)?;
-        Ok(Preview { total, skip, leased })
+        Ok(preview)
     }
 
     /// Returns the number of keys that it has left alone.
@@ -161,22 +175,22 @@ impl Revert {
                 client.pause_retention(&self.prefix).await?;
                 next_pause = Instant::now() + RETENTION_PAUSE / 10;
             }
+            let mut left_alone = Vec::new();
             while !batch.is_full()
                 && let Some(difference) = differences.next().await?
             {
-                batch.push(difference.into_write());
+                match difference.is_lock() {
+                    true => left_alone.push((difference.key, Skipped::Lock)),
+                    false => batch.push(difference.into_write()),
+                }
                 progress.advance(1);
             }
             let is_last = !batch.is_full();
-            for (key, why) in batch.send(client).await? {
-                let why = match why {
-                    Skipped::ConditionFailed => "it has changed after the preview",
-                    Skipped::LeaseEnded => "its lease has ended",
-                    Skipped::LeaseForbidden => "its lease has keys that you may not write",
-                };
+            left_alone.extend(batch.send(client).await?);
+            for (key, why) in left_alone {
                 progress.erase();
-                let line = format!("left {} alone: {why}", output::escaped(key.as_bytes()));
-                say(format, &line, json!({ "key": key, "reason": why }))?;
+                let line = format!("left {} alone: {}", output::escaped(key.as_bytes()), why.reason());
+                say(format, &line, json!({ "key": key, "reason": why.reason() }))?;
                 skipped += 1;
             }
             if is_last {
@@ -187,13 +201,29 @@ impl Revert {
 }
 
 /// The numbers of keys in a preview.
+#[derive(Default)]
 struct Preview {
-    /// All keys that differ.
-    total: usize,
-    /// The keys whose old lease the revert cannot use.
-    skip: usize,
-    /// The other keys that have a TTL or a lease now.
+    /// By [`Action`].
+    counts: [usize; 4],
+    /// The keys that have a TTL or a lease now, and are not skipped.
     leased: usize,
+}
+
+impl Preview {
+    /// Counts a step, and returns how many steps have its action so far.
+    fn count(&mut self, step: &Step) -> usize {
+        self.leased += usize::from(step.is_leased_now && step.action != Action::Skip);
+        self.counts[step.action as usize] += 1;
+        self.of(step.action)
+    }
+
+    fn of(&self, action: Action) -> usize {
+        self.counts[action as usize]
+    }
+
+    fn total(&self) -> usize {
+        self.counts.iter().sum()
+    }
 }
 
 fn outcome(skipped: usize) -> Result<(), Failure> {
@@ -222,23 +252,24 @@ fn confirm() -> Result<(), Failure> {
     Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
 }
 
-/// The action that a revert takes for a key.
+/// The action that a revert takes for a key, in the order of the preview.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Action {
-    Create,
-    Change,
     Delete,
-    /// The old value had a lease that the revert cannot use.
+    Change,
     Skip,
+    Create,
 }
 
 impl Action {
+    const ALL: [Self; 4] = [Self::Delete, Self::Change, Self::Skip, Self::Create];
+
     fn verb(self) -> &'static str {
         match self {
-            Self::Create => "create",
-            Self::Change => "change",
             Self::Delete => "delete",
+            Self::Change => "change",
             Self::Skip => "skip",
+            Self::Create => "create",
         }
     }
 }
@@ -247,16 +278,51 @@ impl Action {
 struct Step {
     key: Key,
     action: Action,
+    skipped: Option<Skipped>,
     old_lease: Option<LeaseId>,
     is_leased_now: bool,
+}
+
+impl Step {
+    fn skip(&mut self, why: Skipped) {
+        self.action = Action::Skip;
+        self.skipped.get_or_insert(why);
+    }
+
+    fn show(&self, format: Format) -> Result<(), Failure> {
+        let mut line = format!("  {} {}", self.action.verb(), output::escaped(self.key.as_bytes()));
+        let mut json = json!({ "key": self.key, "action": self.action.verb() });
+        if let Some(why) = self.skipped {
+            line += &format!(": {}", why.reason());
+            json["reason"] = why.reason().into();
+        }
+        say(format, &line, json)
+    }
+}
+
+/// Visits the steps in the order of their keys.
+async fn for_each_step(
+    client: &Client,
+    mut differences: Differences,
+    mut visit: impl FnMut(Step) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut progress = Progress::of_keys("comparing", None);
+    while let Some(steps) = next_steps(client, &mut differences).await? {
+        progress.advance(steps.len());
+        progress.erase();
+        steps.into_iter().try_for_each(&mut visit)?;
+    }
+    Ok(())
 }
 
 /// The steps for the next page of differences, or `None` after the last one.
 async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Option<Vec<Step>>, Error> {
     let mut steps = Vec::new();
     while steps.len() < MAX_PAGE
-        && let Some(Difference { key, old, present }) = differences.next().await?
+        && let Some(difference) = differences.next().await?
     {
+        let is_lock = difference.is_lock();
+        let Difference { key, old, present } = difference;
         let action = match (&old, &present) {
             (Some(_), None) => Action::Create,
             (Some(_), Some(_)) => Action::Change,
@@ -264,22 +330,27 @@ async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Op
         };
         let old_lease = old.and_then(|old| old.lease);
         let is_leased_now = present.is_some_and(|present| present.lease.is_some());
-        steps.push(Step { key, action, old_lease, is_leased_now });
+        let mut step = Step { key, action, skipped: None, old_lease, is_leased_now };
+        if is_lock {
+            step.skip(Skipped::Lock);
+        }
+        steps.push(step);
     }
     let unusable = unusable_leases(client, steps.iter().filter_map(|step| step.old_lease).collect()).await?;
     for step in &mut steps {
-        if step.old_lease.is_some_and(|lease| unusable.contains(&lease)) {
-            step.action = Action::Skip;
+        if let Some(why) = step.old_lease.and_then(|lease| unusable.get(&lease)) {
+            step.skip(*why);
         }
     }
     Ok(Some(steps).filter(|steps| !steps.is_empty()))
 }
 
-/// The leases that have ended, or that have keys outside this user's permissions.
-async fn unusable_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeSet<LeaseId>, Error> {
+/// The leases to which the revert cannot attach a key, each with the reason.
+async fn unusable_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeMap<LeaseId, Skipped>, Error> {
     let if_unusable = async |lease| match client.lease_info(lease, None).await {
         Ok(Some(_)) => Ok(None),
-        Ok(None) | Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some(lease)),
+        Ok(None) => Ok(Some((lease, Skipped::LeaseEnded))),
+        Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, Skipped::LeaseForbidden))),
         Err(error) => Err(error),
     };
     let answers: Vec<_> = stream::iter(leases).map(if_unusable).buffer_unordered(AT_ONCE).try_collect().await?;
@@ -294,6 +365,11 @@ struct Difference {
 }
 
 impl Difference {
+    /// A reverted lock would have two holders.
+    fn is_lock(&self) -> bool {
+        self.old.iter().chain(&self.present).any(|entry| lock_of(self.key.as_bytes(), entry.lease).is_some())
+    }
+
     fn into_write(self) -> KeyWrite {
         let condition = match self.present {
             Some(present) => Condition::revision(&self.key, present.modify_revision),
@@ -315,15 +391,16 @@ impl Difference {
 struct Differences {
     old: Listing,
     present: Listing,
+    only_missing: bool,
 }
 
 impl Differences {
-    async fn new(client: &Client, prefix: &Key, target: u64, present: u64) -> Result<Self, Error> {
+    async fn new(client: &Client, prefix: &Key, target: u64, present: u64, only_missing: bool) -> Result<Self, Error> {
         let list = async |revision| {
             let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE);
             rest.next().await.map(|next| Listing { next, rest })
         };
-        Ok(Self { old: list(target).await?, present: list(present).await? })
+        Ok(Self { old: list(target).await?, present: list(present).await?, only_missing })
     }
 
     async fn next(&mut self) -> Result<Option<Difference>, Error> {
@@ -331,9 +408,7 @@ impl Differences {
         while let Some(key) = self.old.next.iter().chain(&self.present.next).map(|entry| entry.key.clone()).min() {
             let old = self.old.take(&key).await?;
             let present = self.present.take(&key).await?;
-            // A reverted lock would have two holders.
-            let is_lock = old.iter().chain(&present).any(|entry| lock_of(key.as_bytes(), entry.lease).is_some());
-            if old.as_ref().map(content) != present.as_ref().map(content) && !is_lock {
+            if old.as_ref().map(content) != present.as_ref().map(content) && (present.is_none() || !self.only_missing) {
                 return Ok(Some(Difference { key, old, present }));
             }
         }

@@ -534,5 +534,5 @@ fn mention_siblings(key: &str, siblings: usize) {
 
 /// A key as it is written on the command line.
 fn argument(key: &str) -> String {
-    output::escaped(output::quoted(key).as_bytes())
+    output::sanitized(&output::quoted(key))
 }

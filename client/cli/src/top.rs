@@ -44,7 +44,7 @@ impl Top {
         let refreshes = !self.once && format == Format::Table && io::stdout().is_terminal();
         loop {
             let mut traffic = client.traffic(self.depth.into()).await?;
-            let is_cut = traffic.prefixes.len().max(traffic.clients.len()) > self.limit.into();
+            let is_cut = traffic.prefixes.len().max(traffic.clients.len()) > usize::from(self.limit);
             traffic.prefixes.truncate(self.limit.into());
             traffic.clients.truncate(self.limit.into());
             if refreshes {

@@ -163,7 +163,7 @@ impl Condition {
                 None => (false, format!("there is no key {key}")),
             },
         };
-        Ok((holds, output::escaped(seen.as_bytes())))
+        Ok((holds, output::sanitized(&seen)))
     }
 }
 

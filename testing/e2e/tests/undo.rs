@@ -225,6 +225,33 @@ async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
     assert!(!muster(&["-e", &url, "export"]).await.exits(0).out.contains("p/lock"));
     let target = client.delete_prefix("p/").await.unwrap().revision - 1;
 
-    muster(&["-e", &url, "revert", "p/", "--yes", "--to", &target.to_string()]).await.exits(0);
+    muster(&["-e", &url, "revert", "p/", "--yes", "--to", &target.to_string()]).await.exits(4);
     assert_eq!(muster(&["-e", &url, "list", "--keys", "-o", "plain"]).await.line(), long_key);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_key_is_skipped_or_overwritten_silently() {
+    let cluster = Cluster::start_empty().await;
+    let client = cluster.client();
+    let run = async |args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let like_a_lock = format!("p/web/{:x}", lease.0);
+    for number in 0..30 {
+        client.put(format!("p/{number:02}"), "old").await.unwrap();
+    }
+    let target = client.put(&like_a_lock, "").lease(lease).await.unwrap().revision.to_string();
+    assert!(run(&["export", "p/"]).await.exits(0).err.contains(&format!("skipped {like_a_lock}")));
+
+    client.delete_prefix("p/").await.unwrap();
+    client.put("p/29", "repaired").await.unwrap();
+    client.put("p/new", "").await.unwrap();
+    let history = run(&["history", "--prefix", "p/", "--limit", "3"]).await.exits(0).out;
+    assert!(history.lines().nth(1).unwrap().contains("p/new") && history.lines().count() == 4, "{history}");
+    let preview = run(&["revert", "p/", "--to", &target, "--dry-run"]).await.out;
+    assert!(preview.contains(":\n  delete p/new\n  change p/29\n") && preview.contains(&like_a_lock), "{preview}");
+
+    let reverted = run(&["revert", "p/", "--to", &target, "--only-missing", "--yes"]).await.exits(4).out;
+    assert!(reverted.contains(&format!("{like_a_lock} alone")), "{reverted}");
+    let keys = cluster.everything(0, "p/").await;
+    assert_eq!((keys.len(), &keys["p/29"][..], &keys["p/00"][..]), (31, &b"repaired"[..], &b"old"[..]));
 }

@@ -28,7 +28,8 @@ pub(crate) const AT_ONCE: usize = 16;
 
 /// Write the keys with a prefix to standard output, as JSON lines
 ///
-/// `muster import` reads them. Keys of /kv come from one revision. A key with a lease or a TTL keeps its end.
+/// `muster import` reads them. Keys of /kv come from one revision. A key with a lease or a TTL keeps its end. The keys
+/// of locks are skipped, and named on standard error.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster export config/ > config.jsonl
@@ -56,12 +57,23 @@ impl Export {
             return Err(Failure::new(Status::Usage, message));
         }
         let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
-        if self.ring { self.add_ring(client, &mut file).await } else { self.add_kv(client, &mut file).await }?;
-        output::remark(&format!("exported {}", output::count(file.finish()? as usize, "key", "keys")));
+        let mut skipped = 0;
+        if self.ring {
+            self.add_ring(client, &mut file).await?;
+        } else {
+            skipped = self.add_kv(client, &mut file).await?;
+        }
+        let mut done = format!("exported {}", output::count(file.finish()? as usize, "key", "keys"));
+        if skipped > 0 {
+            done += &format!(", and skipped {skipped}");
+        }
+        output::remark(&done);
         Ok(())
     }
 
-    async fn add_kv(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
+    /// Returns the number of keys that it has skipped.
+    async fn add_kv(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
+        let mut skipped = 0;
         let clock = ClusterClock::read(client).await?;
         let mut pages = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
         if let Some(revision) = self.as_of.revision(client).await? {
@@ -71,7 +83,12 @@ impl Export {
         while let Some(mut page) = pages.next_page().await? {
             progress.advance(page.len());
             // No client could release the copy of a lock.
-            page.retain(|entry| lock_of(entry.key.as_bytes(), entry.lease).is_none());
+            for lock in page.extract_if(.., |entry| lock_of(entry.key.as_bytes(), entry.lease).is_some()) {
+                progress.erase();
+                let key = output::escaped(lock.key.as_bytes());
+                output::remark(&format!("skipped {key}: it ends in the id of its lease, as the key of a lock does"));
+                skipped += 1;
+            }
             let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
             let ends = stream::iter(leases).map(|lease| end_of(client, lease, clock)).buffered(AT_ONCE);
             let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
@@ -80,7 +97,7 @@ impl Export {
                 file.add(&KeyLine { key, latest, siblings: Vec::new() })?;
             }
         }
-        Ok(())
+        Ok(skipped)
     }
 
     async fn add_ring(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
