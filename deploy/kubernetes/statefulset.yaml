@@ -58,7 +58,8 @@ spec:
             # The kubelet writes this full name into /etc/hosts, so the node learns its new address without DNS.
             - --advertise=$(POD).$(DOMAIN)
             # The node retries names that do not resolve yet. The list stays the same with more replicas.
-            - --join=muster-0.$(DOMAIN):8051,muster-1.$(DOMAIN):8051,muster-2.$(DOMAIN):8051
+            # The last name resolves to all pods, so that empty pods find any survivor before they bootstrap a new cluster.
+            - --join=muster-0.$(DOMAIN):8051,muster-1.$(DOMAIN):8051,muster-2.$(DOMAIN):8051,$(DOMAIN):8051
           env:
             - name: POD
               valueFrom:

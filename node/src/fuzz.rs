@@ -7,6 +7,8 @@
 //! MUSTER_FUZZ=10000000 cargo test --release -p muster-node --lib fuzz -- --nocapture
 //! ```
 //!
+//! With the feature `fuzzing`, the target `node` in `testing/fuzz` runs them under coverage-guided fuzzing.
+//!
 //! If the decoder checks a checksum, its target first writes the correct one. Otherwise the checksum would refuse nearly
 //! every mutation.
 
@@ -15,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use muster_api::Key;
-use muster_test_support::fuzz;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -26,9 +27,12 @@ use crate::members::set_aside;
 use crate::startup::{recovery, restore};
 use crate::{raft, storage};
 
+/// The name of a target, and its function.
+type Target = (&'static str, fn(&[u8]));
 type Samples = fn() -> Vec<Vec<u8>>;
 
-const TARGETS: &[(fuzz::Target, Samples)] = &[
+/// All targets, each with a function that returns valid inputs.
+pub const TARGETS: &[(Target, Samples)] = &[
     (("frames", raft::fuzz::frames), raft::fuzz::samples),
     (("witness", raft::fuzz::witness), raft::fuzz::witness_samples),
     (("record", storage::fuzz::record), storage::fuzz::record_samples),
@@ -141,6 +145,6 @@ fn every_decoder_takes_anything() {
         let samples = samples();
         assert!(samples.len() >= 3, "{} has too few samples", target.0);
         samples.iter().for_each(|sample| target.1(sample));
-        fuzz::run_all(&[*target], |_| samples.clone(), few);
+        muster_test_support::fuzz::run_all(&[*target], |_| samples.clone(), few);
     }
 }

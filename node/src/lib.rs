@@ -17,8 +17,8 @@
 mod api;
 mod clock;
 pub mod flags;
-#[cfg(test)]
-mod fuzz;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 pub mod members;
 pub mod memory;
 pub mod model;

@@ -5,7 +5,7 @@
 
 use std::env;
 use std::fmt::Display;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
@@ -17,12 +17,16 @@ use muster_node::flags::{Flags, NodeCommand};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
+
 fn main() -> ExitCode {
     // The manual must not show the name of the host that wrote it.
     let documented = || Flags::command().mut_arg("name", |name| name.hide_default_value(true));
     if let Some(status) = muster_common::manual::write_if_asked(documented) {
         return status;
     }
+    // This comes before anything is read, because a pipe such as `--config <(...)` can be read only once.
+    let restarted = return_freed_memory_at_once();
     let flags = muster_node::flags::parse();
     #[cfg(target_os = "linux")]
     small_pages();
@@ -30,21 +34,19 @@ fn main() -> ExitCode {
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
-    if muster_node::memory::limit().is_some() {
-        return_freed_memory_at_once();
+    if let Err(error) = restarted {
+        warn!("this node cannot restart itself: {error}; set {PURGE_DELAY}=0, or it may exceed its memory limit");
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
-        Some(NodeCommand::Restore { file, without_ring }) => {
-            exit(muster_node::startup::restore::run(file, !without_ring, &flags).map(print))
-        }
+        Some(NodeCommand::Restore(how)) => exit(muster_node::startup::restore::run(how, &flags).map(print)),
         None => exit(muster_node::startup::run(flags)),
     }
 }
 
 fn print(text: String) {
     // A closed pipe does not undo the command.
-    let _: Result<_, _> = std::io::stdout().write_all(text.as_bytes());
+    let _: Result<_, _> = io::stdout().write_all(text.as_bytes());
 }
 
 fn exit(result: Result<(), impl Display>) -> ExitCode {
@@ -58,17 +60,12 @@ fn exit(result: Result<(), impl Display>) -> ExitCode {
 }
 
 /// mimalloc normally keeps freed pages for a while, which doubles the heap under load. Without unsafe code, only a
-/// variable changes that, and mimalloc reads it before `main`. So the process executes its program again.
-fn return_freed_memory_at_once() {
-    const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-    if env::var_os(PURGE_DELAY).is_some() {
-        return;
+/// variable changes that, and mimalloc reads it before `main`. So a process with a memory limit executes its program again.
+fn return_freed_memory_at_once() -> io::Result<()> {
+    if muster_node::memory::limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
+        return Ok(());
     }
-    let error = match env::current_exe() {
-        Ok(program) => Command::new(program).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec(),
-        Err(error) => error,
-    };
-    warn!("this node cannot restart itself: {error}; set {PURGE_DELAY}=0, or it may exceed its memory limit");
+    Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec())
 }
 
 /// Turns huge pages off, if the system allows it. With them, each thread's stack would take 2 MiB of memory, and the

@@ -58,6 +58,12 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
     pub registry_token: Option<PathBuf>,
 
+    /// Start without --secret, --registry-token or --tls-client-ca although the data directory was used with one of them.
+    ///
+    /// Off by default, so that a forgotten flag cannot open a secured registry.
+    #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
+    pub allow_insecure: bool,
+
     /// The format of the log on standard error. Text by default, for people.
     #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
@@ -69,6 +75,13 @@ pub struct Flags {
     /// A TOML file with any of these flags.
     #[arg(long, value_name = "FILE", env = "MUSTER_CONFIG")]
     pub config: Option<PathBuf>,
+}
+
+impl Flags {
+    /// Whether a node needs credentials to register.
+    pub fn is_secured(&self) -> bool {
+        self.registry_token.is_some() || self.tls.secret.is_some() || self.tls.tls_client_ca.is_some()
+    }
 }
 
 /// Below 300 ms, ordinary scheduling would delay renewals too long. Above 24 h, dead nodes would stay for days.

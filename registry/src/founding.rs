@@ -7,6 +7,7 @@
 //! ```
 //!
 //! A cluster is also known by its registered members: a registry that has lost its data learns the cluster from them.
+//! A node that was restored from a backup gets the offer before empty nodes, also while its predecessor is still recorded.
 //! If two clusters have the name, the registry shows both and picks none. A person has to decide.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,8 @@ pub struct KnownCluster {
     members: BTreeSet<Uuid>,
     /// The nodes without a cluster that registered since the start, with the `--bootstrap-expect` of each.
     newcomers: BTreeMap<Uuid, u32>,
+    /// The newcomers that were restored from a backup, each with the clusters that it may replace.
+    restored: BTreeMap<Uuid, Vec<Uuid>>,
     /// How many registered nodes are members of each cluster.
     reported: BTreeMap<Uuid, usize>,
     recorded: Option<Founding>,
@@ -36,7 +39,7 @@ pub enum Verdict {
     Record,
     /// This founding is recorded already: confirm it again.
     Stands,
-    /// Another cluster is known; `None`: several are.
+    /// Another cluster is known; `None`: several are, or a restored node takes precedence.
     Refused(Option<Standing>),
 }
 
@@ -58,10 +61,16 @@ impl KnownCluster {
         }
     }
 
+    /// Notes that a newcomer was restored from a backup of one of these clusters.
+    pub fn note_restored(&mut self, id: Uuid, predecessors: Vec<Uuid>) {
+        self.restored.insert(id, predecessors);
+    }
+
     /// Removes a node that was entered with the same `cluster_id`.
     pub fn leave(&mut self, id: Uuid, cluster_id: Option<Uuid>) {
         self.members.remove(&id);
         self.newcomers.remove(&id);
+        self.restored.remove(&id);
         if let Some(id) = cluster_id
             && let Some(count) = self.reported.get_mut(&id)
         {
@@ -93,15 +102,29 @@ impl KnownCluster {
     ///
     /// An offer stays with its node while that node is a newcomer, even when a node with a lower id arrives.
     pub fn offer(&mut self) -> Option<Uuid> {
-        if !self.ids().is_empty() {
+        if !self.is_vacant() {
             self.offered = None;
-            return None;
-        }
-        if self.offered.is_none_or(|id| !self.newcomers.contains_key(&id)) {
+        } else if self.offered.is_none_or(|id| !self.newcomers.contains_key(&id) || !self.may_found(id)) {
             let enough = self.newcomers.len() >= self.expected();
-            self.offered = if enough { self.newcomers.keys().next().copied() } else { None };
+            self.offered = if enough { self.newcomers.keys().copied().find(|id| self.may_found(*id)) } else { None };
         }
         self.offered
+    }
+
+    /// Whether a new cluster may take the name: none is known, or a restored node may replace the recorded one.
+    pub fn is_vacant(&self) -> bool {
+        self.ids().is_empty() || self.restored.keys().any(|id| self.may_found(*id))
+    }
+
+    /// Whether a node may found the cluster. Restored nodes win over empty ones, but never over a registered member.
+    fn may_found(&self, id: Uuid) -> bool {
+        self.reported.is_empty()
+            && match (&self.recorded, self.restored.get(&id)) {
+                (None, None) => self.restored.is_empty(),
+                (None, Some(_)) => true,
+                (Some(_), None) => false,
+                (Some(record), Some(predecessors)) => predecessors.contains(&record.cluster_id),
+            }
     }
 
     /// How many newcomers a founding waits for. If they were started with different numbers, the largest counts: a
@@ -121,15 +144,17 @@ impl KnownCluster {
         if self.recorded.as_ref() == Some(wanted) {
             return Verdict::Stands;
         }
+        if self.may_found(wanted.founder) {
+            return Verdict::Record;
+        }
         if let Some(founding) = &self.recorded {
             let standing = Standing { cluster_id: founding.cluster_id, founder: Some(founding.founder) };
             return Verdict::Refused(Some(standing));
         }
-        match (self.standing(), self.reported.len()) {
-            (None, 0) => Verdict::Record,
-            (Some(id), _) if id == wanted.cluster_id => Verdict::Record,
-            (Some(id), _) => Verdict::Refused(Some(Standing { cluster_id: id, founder: None })),
-            (None, _) => Verdict::Refused(None),
+        match self.standing() {
+            Some(id) if id == wanted.cluster_id => Verdict::Record,
+            Some(id) => Verdict::Refused(Some(Standing { cluster_id: id, founder: None })),
+            None => Verdict::Refused(None),
         }
     }
 

@@ -28,6 +28,9 @@ pub struct Member {
     /// Clusters that were recovered as its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<Uuid>,
+    /// Whether it was restored from a backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
     /// Where its last request came from.
     pub observed_ip: IpAddr,
 }
@@ -97,6 +100,7 @@ impl Member {
             cluster_id: said.cluster_id,
             expect: said.bootstrap_expect,
             replaces: said.replaces.into_iter().take(MAX_REPLACED).collect(),
+            restored: said.restored,
             observed_ip,
         })
     }
@@ -124,6 +128,7 @@ mod tests {
 
     fn said() -> Registration {
         Registration {
+            restored: false,
             name: "n1".to_owned(),
             cluster: "muster".to_owned(),
             http: "0.0.0.0:8050".to_owned(),

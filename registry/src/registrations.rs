@@ -131,7 +131,7 @@ impl Registrations {
             found: offered == Some(id),
             conflict: cluster.conflict(),
             forgotten: cluster.is_forgotten(),
-            waits_for: cluster.ids().is_empty().then(|| match offered {
+            waits_for: cluster.is_vacant().then(|| match offered {
                 Some(founder) => format!("node {founder} founds the cluster"),
                 None if quiet => NO_DATA.to_owned(),
                 None => cluster.missing(),
@@ -291,6 +291,9 @@ impl Registrations {
     fn enter(&mut self, now: Duration, member: Member, heard: bool) {
         let cluster = self.clusters.entry(member.cluster.clone()).or_default();
         cluster.enter(member.id, member.cluster_id, member.expect, heard);
+        if member.restored && member.cluster_id.is_none() {
+            cluster.note_restored(member.id, member.replaces.clone());
+        }
         self.by_age.insert((now, member.id));
         self.nodes.insert(member.id, Entry { member, heard_at: now });
     }
@@ -342,6 +345,7 @@ mod tests {
 
     fn node(n: u128, cluster_id: Option<u128>, expect: u32) -> Member {
         Member {
+            restored: false,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

@@ -96,8 +96,7 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
     if let Some(token) = &flags.registry_token {
         muster_listener::warn_unless_private("--registry-token", token);
     }
-    let is_open = flags.registry_token.is_none() && flags.tls.secret.is_none() && flags.tls.tls_client_ca.is_none();
-    if is_open && !serving.address.ip().is_loopback() {
+    if !flags.is_secured() && !serving.address.ip().is_loopback() {
         log::warn!("every host that reaches {} can register false nodes; --secret prevents that", serving.address);
     }
     log::info!("ready http={} data-dir={} lease={}", serving.address, flags.data_dir.display(), Span(flags.lease));
@@ -135,6 +134,8 @@ impl Serving {
             ..Site::default()
         };
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
+        let securing = "--secret, --registry-token or --tls-client-ca";
+        muster_listener::stay_secured(&flags.data_dir, flags.is_secured(), flags.allow_insecure, securing)?;
         let listener = listen(flags.http, &flags.data_dir)?;
         let address = listener.local_addr().map_err(system("the address listened on"))?;
         let data = web::Data::from(registry.clone());

@@ -332,6 +332,7 @@ mod tests {
 
     fn member(n: u128) -> Member {
         Member {
+            restored: false,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

@@ -10,11 +10,13 @@ mod compact;
 mod completions;
 mod config;
 mod connect;
+mod dashboard;
 mod del;
 mod doctor;
 mod du;
 mod export;
 mod failure;
+mod finalize;
 mod get;
 mod help;
 mod history;
@@ -119,12 +121,14 @@ enum Command {
     Leader(leader::Leader),
     Status(status::Status),
     Doctor(doctor::Doctor),
+    Dashboard(dashboard::Dashboard),
     Du(du::Du),
     Top(top::Top),
     Leave(leave::Leave),
     Remove(leave::Remove),
     Ring(ring::Ring),
     Config(config::Config),
+    FinalizeUpgrade(finalize::FinalizeUpgrade),
     Backup(backup::Backup),
     Verify(backup::Verify),
     Restore(backup::Restore),
@@ -188,12 +192,14 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
+        Command::Dashboard(dashboard) => dashboard.run(client()?).await,
         Command::Du(du) => du.run(&connect, output).await,
         Command::Top(top) => top.run(&client()?, output).await,
         Command::Leave(leave) => leave.run(&client()?, output).await,
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
         Command::Config(config) => config.run(&client()?, output).await,
+        Command::FinalizeUpgrade(finalize) => finalize.run(&client()?).await,
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(output),
         Command::Restore(restore) => restore.run(),

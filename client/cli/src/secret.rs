@@ -4,10 +4,12 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
+use muster_client::http::{Credentials, Registry};
 use muster_client::{Client, Error};
 use muster_secret::{Authority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
@@ -18,6 +20,9 @@ use crate::output;
 
 /// A server notices a changed file within this time.
 const RELOAD: Duration = Duration::from_secs(1);
+/// The cluster version of release 4.0, which added the stage to the file.
+const STAGE_VERSION: u16 = 5;
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Make or rotate the secret that secures a cluster
 ///
@@ -47,11 +52,14 @@ enum SecretCommand {
     /// Take the next of three steps to a new secret. Copy the file to all servers after each step
     Rotate {
         file: PathBuf,
-        /// Do not check that all nodes have the file of the last step
+        /// Do not check that all nodes and the given registries have the file of the last step
         #[arg(long)]
         force: bool,
     },
-    /// Print the certificate of the cluster's authority, for clients with a password and for browsers
+    /// Print the certificate of the cluster's authority, for clients with a password
+    ///
+    /// Do not import it into a browser or the system's trust store, because it can sign a certificate for any website.
+    /// `muster dashboard` opens the dashboard without it.
     Ca {
         #[arg(env = "MUSTER_SECRET")]
         file: PathBuf,
@@ -83,19 +91,50 @@ pub(crate) fn create(file: &Path, for_open_cluster: bool) -> Result<(), Failure>
 
 async fn rotate(file: &Path, force: bool, connect: &Connect) -> Result<(), Failure> {
     let secrets = read(file)?.current();
+    let next = secrets.rotated().map_err(|why| failed(format!("cannot rotate {}: {why}", file.display())))?;
     if !force {
+        check_registries(connect, &secrets).await?;
         wait_for_nodes(&connect.client()?, &secrets, connect.timeout()).await?;
     }
-    let next = secrets.rotated().map_err(failed)?;
+    if next.needs_release_4() {
+        check_version(&connect.client_within(VERSION_TIMEOUT)?).await?;
+    }
     write_private(file, &next.to_text())?;
     // Servers that share this file accept new profiles once the command has ended.
     tokio::time::sleep(RELOAD).await;
     let (done, then) = match next.stage() {
         Stage::Added => ("1 of 3: servers accept the new secret", " Then make all profiles again, and run this again."),
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
-        Stage::Settled => ("3 of 3: servers accept only the new secret", ""),
+        Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
     };
     Ok(output::line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
+}
+
+/// Refuses a file that a node could not read after a rollback. With `--force`, the cluster may be out of reach.
+async fn check_version(client: &Client) -> Result<(), Failure> {
+    match client.status().await {
+        Ok(status) if status.cluster_version.is_none_or(|version| version < STAGE_VERSION) => Err(Failure::new(
+            Status::ConditionNotMet,
+            "release 3.8 cannot read the next file. Upgrade all servers, and run `muster finalize-upgrade` first. Nothing \
+             was changed",
+        )),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// A registry that lacks the current file would refuse the nodes and this command after the next step.
+async fn check_registries(connect: &Connect, secrets: &Arc<Secrets>) -> Result<(), Failure> {
+    let credentials = Credentials { issuer: Some(secrets.clone()), ..connect.certificates()? };
+    for registry in connect.given_registries()? {
+        if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?.clusters().await {
+            let what = format!("the registry does not answer, or lacks the current file: {error}");
+            return Err(Failure::new(
+                Status::ConditionNotMet,
+                format!("{what}\nNothing was changed. --force goes on anyway."),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A node that is two steps behind would be cut off.

@@ -36,6 +36,7 @@ pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = Strin
             {
                 let members = current(&list.members).filter(|member| !member.http.is_empty());
                 addresses.extend(members.map(|member| member.http.clone()));
+                addresses.extend(list.foreign.iter().cloned());
             }
             asked.insert(view.address.clone(), view);
         }

@@ -7,9 +7,10 @@ use std::process::Stdio;
 
 use clap::Args;
 use futures_util::TryStreamExt;
-use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::watch::{Event, EventKind};
+use muster_client::http::Watch as Events;
+use muster_client::{Client, Error};
 use tokio::io::AsyncWriteExt;
 
 use crate::child::{GRACE, Running, Signals};
@@ -59,29 +60,47 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let mut events = match (self.key, self.prefix) {
-            (Some(key), _) => client.watch_key(key),
-            (None, Some(prefix)) => client.watch(prefix),
-            (None, None) => client.watch_range(self.start.unwrap_or_default(), self.end),
-        };
+        let mut events = self.open(client);
         if let Some(revision) = self.from {
             events = events.from(revision);
         }
-        if self.previous {
-            events = events.previous();
-        }
         if self.command.is_empty() {
-            return events.map_err(Failure::from).try_for_each(async |event| Ok(show(&event, format)?)).await;
+            while let Some(event) = self.next(client, &mut events).await? {
+                show(&event, format)?;
+            }
+            return Ok(());
         }
         let mut signals = Signals::catch()?;
         loop {
             let event = tokio::select! {
                 biased;
                 signal = signals.next() => return Err(Failure::of_signal(signal, "")),
-                event = events.try_next() => event?,
+                event = self.next(client, &mut events) => event?,
             };
             let Some(event) = event else { return Ok(()) };
             run(&self.command, &event, &mut signals).await?;
+        }
+    }
+
+    fn open(&self, client: &Client) -> Events {
+        let events = match (&self.key, &self.prefix) {
+            (Some(key), _) => client.watch_key(key),
+            (None, Some(prefix)) => client.watch(prefix),
+            (None, None) => client.watch_range(self.start.clone().unwrap_or_default(), self.end.clone()),
+        };
+        if self.previous { events.previous() } else { events }
+    }
+
+    /// Returns the next event. If the cluster is replaced, this reports it and watches the new cluster from then on.
+    async fn next(&self, client: &Client, events: &mut Events) -> Result<Option<Event>, Error> {
+        loop {
+            match events.try_next().await {
+                Err(error @ Error::ClusterReplaced { .. }) => {
+                    *events = self.open(client).started().await?;
+                    output::remark(&format!("{error}. Keys may have changed without events; watching the new cluster"));
+                }
+                next => return next,
+            }
         }
     }
 }

@@ -44,6 +44,7 @@ impl Default for Builder {
             remembered: REMEMBERED,
             discovery: true,
             read_your_writes: true,
+            inspects_one_node: false,
         };
         Self { endpoints: Vec::new(), registries: Vec::new(), credentials: Credentials::default(), settings }
     }

@@ -1,11 +1,11 @@
 //! The [`Client`], and the loop that sends every request until it has an answer.
 
-use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
 
 use super::builder::Builder;
 use super::discovery::Discovery;
@@ -13,6 +13,7 @@ use super::error::{Error, Tried};
 use super::hedge::Budget;
 use super::moment::Moment;
 use super::owners::Owners;
+use super::pin::ClusterPin;
 use super::retry::{self, Next};
 use super::routes::{Aim, Endpoint, Routes};
 use super::seen::Seen;
@@ -48,6 +49,7 @@ pub(super) struct Shared {
     /// Whether any node has ever answered. If not, the address is probably wrong, and the client reports that at once.
     answered: AtomicBool,
     pub(super) numbering: Numbering,
+    pub(super) pin: ClusterPin,
 }
 
 #[derive(Debug, Clone)]
@@ -62,6 +64,8 @@ pub(super) struct Settings {
     pub(super) remembered: Duration,
     pub(super) discovery: bool,
     pub(super) read_your_writes: bool,
+    /// Whether the client comes from [`Client::at`], and so accepts a node of any cluster.
+    pub(super) inspects_one_node: bool,
 }
 
 impl Client {
@@ -81,6 +85,7 @@ impl Client {
             seen,
             answered: AtomicBool::new(false),
             numbering: Numbering::default(),
+            pin: ClusterPin::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -88,13 +93,18 @@ impl Client {
     /// Returns a client that asks only the given node, to inspect that node. Reads and writes need the whole cluster.
     pub fn at(&self, node: impl AsRef<str>) -> Result<Self, Error> {
         let node = self.shared.transport.endpoint(node.as_ref())?;
-        let settings = Settings { registries: Vec::new(), discovery: false, ..self.shared.settings.clone() };
+        let settings = Settings {
+            registries: Vec::new(),
+            discovery: false,
+            inspects_one_node: true,
+            ..self.shared.settings.clone()
+        };
         Ok(Self::over(self.shared.transport.clone(), settings, vec![node], self.shared.seen.clone()))
     }
 
     /// The highest revision that this client and its clones have seen; 0 at first. Another process that reads with it
     /// ([`Get::min_revision`](super::Get::min_revision)) sees at least the same writes. It decreases only if the
-    /// cluster was founded anew.
+    /// cluster was replaced.
     pub fn revision(&self) -> u64 {
         self.shared.seen.revision()
     }
@@ -138,6 +148,11 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let latest = request.writes.then(|| deadline - time_to_answer(timeout));
         let mut attempts = Attempts { latest, ..Attempts::default() };
+        let mut cluster = None;
+        // A client without endpoints learns its cluster together with the nodes.
+        if !self.shared.settings.registries.is_empty() && !self.routes().is_empty() && self.cluster_id().is_none() {
+            self.look_up_cluster(deadline).await;
+        }
         loop {
             if !attempts.may_send(request, self.shared.settings.remembered) {
                 return Err(attempts.conclude(None));
@@ -146,13 +161,16 @@ impl Client {
             if self.routes().is_empty() {
                 self.discover(deadline).await?;
             }
+            if let Err(replaced) = self.shared.pin.check(&mut cluster) {
+                return Err(attempts.conclude(Some(replaced)));
+            }
             let Some(node) = self.routes().pick(aim, now) else {
                 return Err(attempts.conclude(None));
             };
             let since = *attempts.since.get_or_insert_with(Moment::now);
-            let mut again = Cow::Borrowed(request);
+            let mut again = Request { cluster, ..request.clone() };
             if request.says_age && attempts.unknown {
-                add_query(&mut again.to_mut().target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
+                add_query(&mut again.target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
             }
             let (node, failed) = match self.race(node, &again, aim, deadline, &mut attempts).await {
                 Ok(answer) => return Ok(answer),
@@ -177,16 +195,20 @@ impl Client {
         }
     }
 
-    /// Sends a read once, to one node, and returns any answer.
+    /// Sends a request once, to one node, and returns any answer.
     pub(super) async fn once(&self, request: &Request) -> Result<Answer, Error> {
-        let limit = self.shared.settings.attempt_timeout;
+        let Settings { timeout, attempt_timeout, .. } = self.shared.settings;
+        let limit = if request.slow { timeout.min(FOR_EVER) } else { attempt_timeout };
         if self.routes().is_empty() {
             self.discover(Instant::now() + limit).await?;
         }
         let none = || Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
         let node = self.routes().pick(Aim::Any, Instant::now()).ok_or_else(none)?;
         let sent = self.shared.transport.send(&node, request, Limits { begin: limit, end: limit }).await;
-        sent.map_err(|lost| lost.into_error(&node, false))
+        sent.map_err(|lost| {
+            self.routes().failed(&node, Instant::now(), rand::random());
+            lost.into_error(&node, request.writes)
+        })
     }
 
     pub(super) async fn attempt(
@@ -200,6 +222,9 @@ impl Client {
         let patience = if request.slow { left } else { self.shared.settings.attempt_timeout + request.upload() };
         let limits = Limits { begin: left.min(patience), end: left };
         match self.shared.transport.send(node, request, limits).await {
+            Ok(answer) if let Some(theirs) = self.foreign_cluster(&answer, request) => {
+                Err(Box::pin(self.reject_foreign(node, request, answer, theirs, deadline)).await)
+            }
             Ok(answer) => {
                 if answer.is_from_node() {
                     self.shared.answered.store(true, Ordering::Relaxed);
@@ -226,6 +251,37 @@ impl Client {
             }
             Err(lost) => Err(Failed { unsent: lost.unsent, error: lost.into_error(node, request.writes) }),
         }
+    }
+
+    /// The cluster of the answering node, if it is not the one that the request is for.
+    fn foreign_cluster(&self, answer: &Answer, request: &Request) -> Option<Uuid> {
+        let theirs = answer.id(header::CLUSTER)?;
+        let is_ours = request.cluster.map_or_else(|| self.accepts_cluster(theirs), |ours| ours == theirs);
+        (!is_ours).then_some(theirs)
+    }
+
+    async fn reject_foreign(
+        &self,
+        node: &Endpoint,
+        request: &Request,
+        answer: Answer,
+        theirs: Uuid,
+        deadline: Instant,
+    ) -> Failed {
+        let is_replacement = answer.into_error(false, Server::Node).code() == Some(ErrorCode::ClusterReplaced);
+        let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, is_replacement)).await;
+        let ours = request.cluster.or(self.cluster_id()).unwrap_or_default();
+        let why = if self.shared.settings.registries.is_empty() { "" } else { ", which the registry records" };
+        // Only the very first calls of a client name no cluster, and a node may have acted on those.
+        let may_be_applied = request.writes && request.cluster.is_none();
+        let error = Error::Refused {
+            code: ErrorCode::WrongCluster,
+            message: format!("this node belongs to cluster {theirs}, but the client uses cluster {ours}{why}"),
+            outcome: if may_be_applied { Outcome::Unknown } else { Outcome::NotApplied },
+            endpoint: node.to_string(),
+            retry_after: None,
+        };
+        Failed { unsent: !may_be_applied, error }
     }
 
     /// Updates the routes after a failed attempt. Returns how long to wait before the next one, or `None` to give up.

@@ -86,6 +86,14 @@ impl Client {
         self.change("/cluster/revision".to_owned(), &Revision { revision }).await
     }
 
+    /// Ends an upgrade that `--hold-version` holds. Afterwards the previous release refuses the data.
+    ///
+    /// # Errors
+    /// `conflict` while a member runs an older release.
+    pub async fn finalize_upgrade(&self) -> Result<(), Error> {
+        self.change("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await
+    }
+
     /// Removes a running member for good. Its data stays on its disk, but the node cannot rejoin with it.
     pub async fn leave(&self, member: Uuid) -> Result<(), Error> {
         self.change(format!("/cluster/members/{member}/leave"), &serde_json::Map::new()).await

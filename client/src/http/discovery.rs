@@ -77,8 +77,15 @@ impl Client {
         let mut tried = Vec::new();
         for url in &self.shared.settings.registries {
             let registry = Registry::over(url.clone(), self.shared.transport.clone());
-            let reason = match registry.nodes(&self.shared.settings.cluster).await {
+            let (nodes, record) =
+                tokio::join!(registry.nodes(&self.shared.settings.cluster), self.record_at(&registry));
+            let reason = match nodes {
                 Ok(mut nodes) => {
+                    if let Some(record) = &record {
+                        self.follow_record(record);
+                    }
+                    let recorded = record.and(self.cluster_id());
+                    nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
                     // The client asks them in this order, and a node without a cluster has no data.
                     nodes.sort_by_key(|node| node.cluster_id.is_none());
                     let mut listed: Vec<_> = nodes
@@ -147,7 +154,7 @@ impl Client {
     }
 
     pub(super) async fn look_at_members(&self, node: &Endpoint) {
-        let request = Request::get("/cluster/members".to_owned());
+        let request = Request { cluster: self.cluster_id(), ..Request::get("/cluster/members".to_owned()) };
         let answer =
             self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT }).await;
         // A server without a cluster cannot list members, and that is no failure.

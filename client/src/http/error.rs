@@ -6,6 +6,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use super::retry::{self, Next};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
@@ -31,6 +33,17 @@ pub enum Error {
     Compacted {
         /// The oldest revision for which the same call works.
         oldest: u64,
+    },
+    /// A restore, a recovery or a new start has replaced the cluster. Data that the client has seen may be gone, and
+    /// its watches, leases and locks have ended. Later calls go to the new cluster.
+    #[error("cluster {old} was replaced by cluster {new}, so recent writes may be lost")]
+    ClusterReplaced {
+        /// The cluster that the client has used.
+        old: Uuid,
+        /// The cluster that it uses from now on.
+        new: Uuid,
+        /// Whether the old cluster may have applied this write.
+        outcome: Outcome,
     },
     /// A node answered with an error.
     #[error("{message} ({endpoint})")]
@@ -74,7 +87,7 @@ pub enum Retry {
     Never,
     /// Nothing was changed. The same call may succeed after this time.
     After(Duration),
-    /// The write may have been applied. Read the data first, or repeat only writes that may be applied twice.
+    /// The write may have been applied, or the cluster was replaced. Read the data first, or repeat only writes that may be applied twice.
     AfterReading,
 }
 
@@ -116,7 +129,10 @@ impl Error {
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => Outcome::NotApplied,
-            Self::Refused { outcome, .. } | Self::NoAnswer { outcome, .. } | Self::Garbled { outcome, .. } => *outcome,
+            Self::Refused { outcome, .. }
+            | Self::NoAnswer { outcome, .. }
+            | Self::Garbled { outcome, .. }
+            | Self::ClusterReplaced { outcome, .. } => *outcome,
         }
     }
 
@@ -126,6 +142,7 @@ impl Error {
             Self::Refused { code, .. } => Some(*code),
             Self::ConditionFailed { .. } => Some(ErrorCode::ConditionFailed),
             Self::Compacted { .. } => Some(ErrorCode::Compacted),
+            Self::ClusterReplaced { .. } => Some(ErrorCode::ClusterReplaced),
             Self::Invalid(_) | Self::NoAnswer { .. } | Self::Garbled { .. } => None,
         }
     }
@@ -134,7 +151,7 @@ impl Error {
     pub fn retry(&self) -> Retry {
         /// 1 s: longer than an election.
         const SOON: Duration = Duration::from_secs(1);
-        if self.outcome() == Outcome::Unknown {
+        if self.outcome() == Outcome::Unknown || matches!(self, Self::ClusterReplaced { .. }) {
             return Retry::AfterReading;
         }
         match (retry::next(self, true, 0), self) {
@@ -161,7 +178,7 @@ impl Error {
                 }
                 *outcome = Outcome::Unknown;
             }
-            Self::NoAnswer { outcome, .. } | Self::Garbled { outcome, .. } => {
+            Self::NoAnswer { outcome, .. } | Self::Garbled { outcome, .. } | Self::ClusterReplaced { outcome, .. } => {
                 *outcome = Outcome::Unknown;
             }
         }

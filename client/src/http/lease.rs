@@ -87,14 +87,24 @@ impl Client {
 
 /// Renews a lease until it has ended, or may have.
 async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<watch::Sender<Option<Moment>>>) {
+    let mut cluster = client.cluster_id();
     loop {
         let Some(last) = *confirmed.borrow() else { return };
         sleep((ttl / 3).saturating_sub(last.age()).max(PAUSE)).await;
         let asked = Moment::now();
-        match client.renew(id).await {
+        let renewed = match client.shared.pin.check(&mut cluster) {
+            Ok(()) => client.renew(id).await,
+            Err(replaced) => Err(replaced),
+        };
+        match renewed {
             // The caller may have been told that the lease is lost, and that must stay true.
             Ok(renewed) => {
                 confirmed.send_replace(renewed.filter(|_| last.age() < ttl).map(|_| asked));
+            }
+            // A backup may have the lease, but not the lock or the keys that the caller has taken with it since.
+            Err(error @ Error::ClusterReplaced { .. }) => {
+                log::warn!("the lease {id} is lost: {error}");
+                confirmed.send_replace(None);
             }
             Err(_) if last.age() >= ttl => return,
             Err(error) => log::warn!("the lease {id} was not renewed: {error}"),

@@ -27,6 +27,9 @@
 //! **Outcome of a write.** `Ok` means that a majority has it on disk. Otherwise [`Error::outcome`] says whether it was
 //! certainly not applied, or whether the outcome is unknown.
 //!
+//! **One cluster.** A client never mixes the nodes of two clusters, and uses the cluster that the registry records. If a
+//! restore replaces its cluster, one call fails with [`Error::ClusterReplaced`], and later calls use the new cluster.
+//!
 //! **Freshness of a read.** A read sees at least everything that this client and its clones wrote or read before,
 //! whichever node answers. [`Get::linearizable`] sees every write that was acknowledged to any client before.
 //! [`Get::max_staleness`] limits the age of what it sees.
@@ -68,6 +71,7 @@ mod cluster;
 mod credentials;
 mod discovery;
 mod error;
+mod forward;
 mod hedge;
 mod lease;
 mod list;
@@ -76,6 +80,7 @@ mod moment;
 mod outgoing;
 mod overviews;
 mod owners;
+mod pin;
 mod read;
 mod registry;
 mod retry;
@@ -89,11 +94,12 @@ mod users;
 mod watch;
 mod write;
 
-pub use backup::BackupError;
+pub use backup::{BackupError, BackupOptions};
 pub use builder::Builder;
 pub use client::Client;
 pub use credentials::{Credentials, Login};
 pub use error::{Error, Retry, Tried};
+pub use forward::{Forwarded, Headers};
 pub use lease::Lease;
 pub use list::List;
 pub use lock::{Election, Lock, Locking};

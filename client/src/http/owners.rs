@@ -37,6 +37,11 @@ impl Owners {
         Aim::Owners(std::array::from_fn(|rank| table.nodes.get(*owners.get(rank)?).copied()))
     }
 
+    /// Forgets the table.
+    pub(super) fn reset(&self) {
+        *self.table() = SlotTable::default();
+    }
+
     fn table(&self) -> MutexGuard<'_, SlotTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -63,7 +68,7 @@ impl Client {
     }
 
     async fn fetch_owners(&self, node: &Endpoint) {
-        let request = Request::get("/cluster/ring?show=slots".to_owned());
+        let request = Request { cluster: self.cluster_id(), ..Request::get("/cluster/ring?show=slots".to_owned()) };
         let answer = self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: REFRESH }).await;
         let Some(table) = answer.ok().and_then(|answer| answer.json::<SlotTable>(false).ok()) else { return };
         let misses_address = table.nodes.iter().any(|id| !self.routes().knows(*id));

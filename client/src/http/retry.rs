@@ -32,7 +32,9 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
         return Next::GiveUp;
     }
     match error {
-        Error::Invalid(_) | Error::ConditionFailed { .. } | Error::Compacted { .. } => Next::GiveUp,
+        Error::Invalid(_) | Error::ConditionFailed { .. } | Error::Compacted { .. } | Error::ClusterReplaced { .. } => {
+            Next::GiveUp
+        }
         Error::NoAnswer { .. } | Error::Garbled { .. } => Next::Elsewhere,
         Error::Refused { code, .. } => match code {
             ErrorCode::BadRequest
@@ -48,7 +50,7 @@ pub(super) fn next(error: &Error, repeatable: bool, attempt: u32) -> Next {
             | ErrorCode::TooLarge
             | ErrorCode::UnsupportedEncoding
             | ErrorCode::Other => Next::GiveUp,
-            ErrorCode::NotReady => Next::Elsewhere,
+            ErrorCode::NotReady | ErrorCode::WrongCluster | ErrorCode::ClusterReplaced => Next::Elsewhere,
             ErrorCode::RequestTimeout
             | ErrorCode::NoLeader
             | ErrorCode::TooFewCopies

@@ -56,13 +56,14 @@ struct Known {
     /// It has failed since the cluster last listed it, so it is not preferred as an owner. Forwarding costs much less than
     /// waiting for it again.
     is_suspect: bool,
+    /// The other cluster that it belonged to when it last answered.
+    foreign: Option<Uuid>,
 }
 
 impl Routes {
     /// Starts with the addresses that the user gave. `chance` chooses the first one.
     pub(super) fn new(given: impl IntoIterator<Item = Endpoint>, chance: usize) -> Self {
-        let known = |endpoint| Known { endpoint, id: None, given: true, failures: 0, until: None, is_suspect: false };
-        let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(known).collect();
+        let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(Known::given).collect();
         Self { current: chance.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable: None }
     }
 
@@ -161,6 +162,7 @@ impl Routes {
             let known = &mut self.known[index];
             known.failures = 0;
             known.until = None;
+            known.foreign = None;
             if node.is_some() {
                 known.id = node;
             }
@@ -169,6 +171,22 @@ impl Routes {
             }
         }
         self.leader = leader.or(self.leader);
+    }
+
+    /// Notes that a node belongs to another cluster. Returns whether all given endpoints belong to that cluster, and no
+    /// other known node answers.
+    pub(super) fn note_foreign(&mut self, endpoint: &str, cluster: Uuid) -> bool {
+        if let Some(index) = self.index(endpoint) {
+            self.known[index].foreign = Some(cluster);
+        }
+        let agrees = |known: &Known| known.foreign == Some(cluster) || (!known.given && known.failures > 0);
+        self.known.iter().all(agrees)
+    }
+
+    /// Forgets everything but the given addresses.
+    pub(super) fn reset(&mut self) {
+        let given = self.known.iter().filter(|known| known.given).map(|known| known.endpoint.clone());
+        *self = Self::new(given, self.current);
     }
 
     /// Pauses a node that did not answer, each time for twice as long. `chance` (0 to 1) spreads the returns of many
@@ -200,14 +218,9 @@ impl Routes {
                     self.known[index].id = Some(*id);
                     self.known[index].is_suspect = false;
                 }
-                None if self.known.len() < MAX_ENDPOINTS => self.known.push(Known {
-                    endpoint: endpoint.clone(),
-                    id: Some(*id),
-                    given: false,
-                    failures: 0,
-                    until: None,
-                    is_suspect: false,
-                }),
+                None if self.known.len() < MAX_ENDPOINTS => {
+                    self.known.push(Known { id: Some(*id), given: false, ..Known::given(endpoint.clone()) });
+                }
                 None => {}
             }
         }
@@ -222,6 +235,10 @@ impl Routes {
 }
 
 impl Known {
+    fn given(endpoint: Endpoint) -> Self {
+        Self { endpoint, id: None, given: true, failures: 0, until: None, is_suspect: false, foreign: None }
+    }
+
     fn usable(&self, now: Instant) -> bool {
         self.until.is_none_or(|until| until <= now)
     }

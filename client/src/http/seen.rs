@@ -28,6 +28,10 @@ impl Seen {
         self.revision.load(Ordering::Relaxed)
     }
 
+    pub(super) fn reset(&self) {
+        self.revision.store(0, Ordering::Relaxed);
+    }
+
     pub(super) fn add(&self, revision: u64) {
         self.revision.fetch_max(revision, Ordering::Relaxed);
     }
@@ -45,7 +49,7 @@ impl Client {
         let node = node.clone();
         tokio::spawn(async move {
             let confirmed = Request::get("/kv?limit=1&keys_only=true&consistency=linearizable".to_owned());
-            let request = Request { waits: true, ..confirmed };
+            let request = Request { waits: true, cluster: client.cluster_id(), ..confirmed };
             let limits = Limits { begin: PATIENCE, end: PATIENCE };
             let answer = client.shared.transport.send(&node, &request, limits).await;
             let answer = answer.ok().filter(|answer| answer.status.is_success());

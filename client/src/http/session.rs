@@ -45,6 +45,11 @@ impl Numbering {
         Some(state.session.begin())
     }
 
+    /// Begins a new session.
+    pub(super) fn reset(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).session = random();
+    }
+
     /// A node has refused a write because of its session.
     pub(super) fn refused(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

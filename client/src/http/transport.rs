@@ -60,6 +60,8 @@ pub(super) struct Request {
     pub(super) patient: bool,
     /// Whether the body of a successful answer has no end. The caller reads it from [`Answer::rest`].
     pub(super) streams: bool,
+    /// The cluster that the node must belong to.
+    pub(super) cluster: Option<Uuid>,
 }
 
 impl Request {
@@ -77,6 +79,7 @@ impl Request {
             slow: false,
             patient: true,
             streams: false,
+            cluster: None,
         }
     }
 
@@ -220,6 +223,9 @@ impl Transport {
         let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
         if let Some(authorization) = &self.authorization {
             call = call.header(AUTHORIZATION, authorization);
+        }
+        if let Some(cluster) = request.cluster {
+            call = call.header(header::CLUSTER, cluster.to_string());
         }
         let (departure, body_to_send) = Departure::of(request.body.clone());
         if request.method != Method::GET {

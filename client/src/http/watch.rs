@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use futures_util::stream::{BoxStream, try_unfold};
 use futures_util::{Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
 
 use super::client::Client;
 use super::error::Error;
@@ -29,7 +30,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A [`Stream`] of the changes of some keys. It yields each event once, in the order of the revisions.
 ///
 /// The watch connects when it is first polled. After that it reconnects by itself, to any node and for as long as it
-/// takes. It ends if the first connection fails, if a node refuses it permanently, or with [`Error::Compacted`].
+/// takes. It ends if the first connection fails, if a node refuses it permanently, or with [`Error::Compacted`] or
+/// [`Error::ClusterReplaced`].
 ///
 /// ```no_run
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -64,6 +66,8 @@ struct Source {
     /// Events since then that were yielded.
     yielded: usize,
     has_connected: bool,
+    /// The cluster that the revisions belong to.
+    cluster: Option<Uuid>,
     connection: Option<Connection>,
 }
 
@@ -97,8 +101,16 @@ impl Client {
 
     fn watch_keys(&self, keys: Vec<(&'static str, Key)>) -> Watch {
         let client = self.clone();
-        let source =
-            Source { client, keys, previous: false, from: None, yielded: 0, has_connected: false, connection: None };
+        let source = Source {
+            client,
+            keys,
+            previous: false,
+            from: None,
+            yielded: 0,
+            has_connected: false,
+            cluster: None,
+            connection: None,
+        };
         Watch { source: Some(source), messages: futures_util::stream::empty().boxed(), completed: None }
     }
 }
@@ -168,6 +180,7 @@ impl std::fmt::Debug for Watch {
 impl Source {
     async fn next(&mut self) -> Result<Message, Error> {
         loop {
+            self.client.shared.pin.check(&mut self.cluster)?;
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => self.connect().await?,
@@ -189,6 +202,7 @@ impl Source {
 
     async fn connect(&mut self) -> Result<Connection, Error> {
         loop {
+            self.client.shared.pin.check(&mut self.cluster)?;
             let target =
                 self.keys.iter().fold(Target::new("/watch"), |target, (name, key)| target.query_bytes(name, Some(key)));
             let target = target.query_if("previous", self.previous.then_some(true)).query("progress", Span(PROGRESS));
@@ -201,6 +215,7 @@ impl Source {
                 Ok(mut answer) => match answer.rest.take().filter(|_| answer.is_from_node()) {
                     Some(response) => {
                         self.has_connected = true;
+                        self.client.shared.pin.check(&mut self.cluster)?;
                         let endpoint = answer.endpoint;
                         let buffer = BytesMut::new();
                         return Ok(Connection {

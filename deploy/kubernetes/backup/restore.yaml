@@ -41,7 +41,7 @@ spec:
       containers:
         - name: restore
           image: muster/node:3.8.0
-          command: [/muster, restore, /backups/muster-REVISION-SECONDS.backup, --data-dir, /data/node]
+          command: [/muster, restore, /backups/muster-REVISION-TIME-CLUSTER.backup, --data-dir, /data/node]
           resources:
             requests: {cpu: 250m, memory: 1Gi}
             limits: {memory: 1Gi}

@@ -43,6 +43,15 @@ pub struct Summary {
     pub leases: u64,
     /// The number of users.
     pub users: u64,
+    /// Whether it was made without a quorum, so that it may lack acknowledged writes.
+    #[serde(default)]
+    pub stale: bool,
+    /// The slots of the ring that are missing, because none of their owners answered. Only a stale backup has any.
+    #[serde(default)]
+    pub missing_slots: u64,
+    /// Whether the cluster had a secret or keys. Nodes that are restored from the backup then need them too.
+    #[serde(default)]
+    pub secured: bool,
 }
 
 /// A key of the ring. It has no version vectors, because they mean nothing in another cluster.
@@ -69,7 +78,14 @@ impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { revision, keys, leases, users, .. } = self;
         let ring = self.ring_keys.map_or("LEFT OUT".to_owned(), |keys| keys.to_string());
-        write!(f, "revision {revision}; keys of /kv: {keys}, of the ring: {ring}; leases: {leases}; users: {users}")
+        write!(f, "revision {revision}; keys of /kv: {keys}, of the ring: {ring}; leases: {leases}; users: {users}")?;
+        if self.stale {
+            f.write_str("; POSSIBLY STALE: it was made without a quorum")?;
+        }
+        if self.missing_slots > 0 {
+            write!(f, ", and LACKS {} slots of the ring", self.missing_slots)?;
+        }
+        Ok(())
     }
 }
 

@@ -21,6 +21,9 @@ pub struct Members {
     pub leader: Option<Uuid>,
     /// In order of their ids.
     pub members: Vec<Member>,
+    /// The client addresses of live nodes that belong to another cluster of the same name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub foreign: Vec<String>,
 }
 
 /// A member: its state by gossip, and its role in replication.
@@ -185,6 +188,14 @@ pub struct Status {
     pub security: Option<Security>,
     /// The cluster's wall-clock time, in milliseconds since 1970. Releases before 4.0 leave it out.
     pub time_ms: Option<u64>,
+    /// The milliseconds since the cluster was bootstrapped or restored; `null` if a release before 4.0 did that.
+    pub cluster_age_ms: Option<u64>,
+    /// The cluster version, which says which releases can read the data: 4 for release 3.8, and 5 for 4.0. `null` from a
+    /// node before 4.0.
+    pub cluster_version: Option<u16>,
+    /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
+    #[serde(default)]
+    pub holds_upgrade: bool,
 }
 
 /// How a node is secured.

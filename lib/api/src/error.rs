@@ -76,6 +76,10 @@ pub enum ErrorCode {
     TooLarge,
     /// 415: the body has a `Content-Encoding`.
     UnsupportedEncoding,
+    /// 421: the node belongs to another cluster than the one in the request's `Muster-Cluster`.
+    WrongCluster,
+    /// 421: the cluster in `Muster-Cluster` was replaced by the node's cluster, in a restore or a recovery.
+    ClusterReplaced,
     /// 429: too many requests are waiting.
     Overloaded,
     /// 500: the server has a defect or a broken disk.
@@ -112,6 +116,7 @@ impl ErrorCode {
             Self::ConditionFailed => 412,
             Self::TooLarge => 413,
             Self::UnsupportedEncoding => 415,
+            Self::WrongCluster | Self::ClusterReplaced => 421,
             Self::Overloaded => 429,
             Self::Internal | Self::Other => 500,
             Self::NoLeader | Self::TooFewCopies | Self::NotReady | Self::TooStale => 503,

@@ -2,6 +2,8 @@
 
 /// The id of the node that answered; on every answer of a node.
 pub const NODE: &str = "muster-node";
+/// The id of the cluster, on every response of a node that has one. A node refuses a request that names another cluster.
+pub const CLUSTER: &str = "muster-cluster";
 /// The id of the leader, if the answering node knows it.
 pub const LEADER: &str = "muster-leader";
 /// The revision that the answering node had applied when it read.

@@ -54,6 +54,11 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
+    /// Whether the node was restored from a backup. Without a `cluster_id`, it is preferred as the founder, and may take
+    /// over the record of a cluster in `replaces` once none of that cluster's nodes is registered.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(default = false))]
+    pub restored: bool,
 }
 
 fn one() -> u32 {

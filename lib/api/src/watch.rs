@@ -58,6 +58,9 @@ pub struct Progress {
     /// The leader that the node follows. Without one, the node may miss writes until it is in contact again.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
+    /// The id of the cluster. Revisions of different clusters are unrelated. Releases before 4.0 leave it out.
+    #[serde(default)]
+    pub cluster_id: Option<Uuid>,
 }
 
 /// Answer to `GET /watch?wait=D`, the long poll.

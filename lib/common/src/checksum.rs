@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use ring::digest::{Context, SHA256};
 
 /// The length of the checksum.
-const LENGTH: usize = 32;
+pub const LENGTH: usize = 32;
 /// The bytes before the checksum are a multiple of this.
 pub const BLOCK: usize = 512;
 
@@ -15,6 +15,15 @@ pub struct Verifier<R> {
     sum: Context,
     /// The last bytes, which are not in the sum yet.
     tail: Vec<u8>,
+}
+
+/// The end of a file whose checksum is right.
+#[derive(Debug)]
+pub struct Verified {
+    /// The last [`BLOCK`] bytes before the checksum.
+    pub last_block: Vec<u8>,
+    /// The first eight bytes of the checksum.
+    pub short_checksum: u64,
 }
 
 impl<R: Read> Verifier<R> {
@@ -30,18 +39,19 @@ impl<R: Read> Verifier<R> {
         self.sum.update(self.tail.drain(..settled).as_slice());
     }
 
-    /// Reads the rest, and returns the last block before the checksum.
+    /// Reads the rest, and verifies the checksum.
     ///
     /// # Errors
     /// When the file cannot be read, or its checksum is wrong.
-    pub fn finish(mut self) -> io::Result<Vec<u8>> {
+    pub fn finish(mut self) -> io::Result<Verified> {
         io::copy(&mut self, &mut io::sink())?;
         let written = self.tail.split_off(self.tail.len().saturating_sub(LENGTH));
         self.sum.update(&self.tail);
         if self.sum.finish().as_ref() != written {
             return Err(io::Error::other("its checksum is wrong, so it is incomplete or damaged"));
         }
-        Ok(self.tail)
+        let short_checksum = written.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        Ok(Verified { last_block: self.tail, short_checksum })
     }
 }
 

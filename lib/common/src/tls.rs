@@ -1,9 +1,9 @@
 //! Certificates, keys and tokens from files. A file that changes takes effect without a restart.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, Weak};
+use std::time::Duration;
+use std::{fmt, thread};
 
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
@@ -11,8 +11,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-/// The files are read at most once a second, and only when their content is needed.
-const CHECK: Duration = Duration::from_secs(1);
+/// How often the files are checked for changes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Every server with a secret has this name in its certificate. No public authority signs such a name. So Muster's
 /// clients accept it for any address, which a proxy or a published port may have changed.
@@ -61,19 +61,26 @@ pub fn explained(error: &str) -> String {
 pub struct FileError(pub String);
 
 /// A value that is made from files, and made again when they change. If the new files cannot be used, the old value stays.
-pub struct Renewing<T> {
+///
+/// One background thread checks the files of all such values, so a file that hangs blocks no user of a value.
+pub struct Renewing<T>(Arc<Watched<T>>);
+
+struct Watched<T> {
     paths: Vec<PathBuf>,
     make: Box<dyn Fn() -> Result<T, FileError> + Send + Sync>,
-    current: Mutex<Current<T>>,
+    value: RwLock<Arc<T>>,
+    /// The contents from which `make` last ran. Only the background thread locks it.
+    contents: Mutex<Vec<Option<Vec<u8>>>>,
 }
 
-struct Current<T> {
-    value: Arc<T>,
-    contents: Vec<Option<Vec<u8>>>,
-    checked: Instant,
+trait Reload: Send + Sync {
+    fn reload_if_changed(&self);
 }
 
-impl<T> Renewing<T> {
+/// The values that the background thread checks.
+static WATCHED: Mutex<Vec<Weak<dyn Reload>>> = Mutex::new(Vec::new());
+
+impl<T: Send + Sync + 'static> Renewing<T> {
     /// `make` reads the files at `paths`.
     ///
     /// # Errors
@@ -82,38 +89,76 @@ impl<T> Renewing<T> {
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, FileError> + Send + Sync + 'static,
     ) -> Result<Self, FileError> {
-        let current = Current { contents: contents(&paths), value: Arc::new(make()?), checked: Instant::now() };
-        Ok(Self { paths, make: Box::new(make), current: Mutex::new(current) })
-    }
-
-    /// The value. May block on the disk.
-    pub fn current(&self) -> Arc<T> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.checked.elapsed() >= CHECK {
-            current.checked = Instant::now();
-            let before = std::mem::replace(&mut current.contents, contents(&self.paths));
-            if before != current.contents {
-                match (self.make)() {
-                    Ok(value) => {
-                        log::info!("{self:?} changed, and the new content is in use");
-                        current.value = Arc::new(value);
-                    }
-                    Err(error) => log::warn!("{error}; the earlier content stays in use"),
-                }
+        static THREAD: Once = Once::new();
+        let contents = Mutex::new(contents(&paths));
+        let value = RwLock::new(Arc::new(make()?));
+        let watched = Arc::new(Watched { paths, make: Box::new(make), value, contents });
+        lock(&WATCHED).push(Arc::<Watched<T>>::downgrade(&watched));
+        THREAD.call_once(|| {
+            if let Err(error) = thread::Builder::new().name("reload".to_owned()).spawn(reload_forever) {
+                log::warn!("changed secrets and certificates take effect only after a restart: {error}");
             }
+        });
+        Ok(Self(watched))
+    }
+}
+
+impl<T> Renewing<T> {
+    /// Returns the value. Never touches the disk.
+    pub fn current(&self) -> Arc<T> {
+        self.0.value.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl<T: Send + Sync> Reload for Watched<T> {
+    fn reload_if_changed(&self) {
+        let now = contents(&self.paths);
+        if std::mem::replace(&mut *lock(&self.contents), now.clone()) == now {
+            return;
         }
-        current.value.clone()
+        if let Some(path) = self.paths.iter().find(|path| !path.is_file()) {
+            return log::warn!("{} is missing or not a regular file; the earlier content stays in use", path.display());
+        }
+        match (self.make)() {
+            Ok(value) => {
+                *self.value.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(value);
+                log::info!("{} changed, and the new content is in use", names(&self.paths));
+            }
+            Err(error) => log::warn!("{error}; the earlier content stays in use"),
+        }
     }
 }
 
 impl<T> fmt::Debug for Renewing<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" or "))
+        f.write_str(&names(&self.0.paths))
     }
 }
 
+fn reload_forever() {
+    loop {
+        thread::sleep(CHECK_INTERVAL);
+        let mut all = lock(&WATCHED);
+        all.retain(|watched| watched.strong_count() > 0);
+        let due: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
+        drop(all);
+        for watched in due {
+            watched.reload_if_changed();
+        }
+    }
+}
+
+/// Reads only regular files, because a pipe can be read only once and may block.
 fn contents(paths: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
-    paths.iter().map(|path| std::fs::read(path).ok()).collect()
+    paths.iter().map(|path| if path.is_file() { std::fs::read(path).ok() } else { None }).collect()
+}
+
+fn names(paths: &[PathBuf]) -> String {
+    paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" or ")
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The cryptography for TLS.

@@ -5,6 +5,7 @@ mod network;
 mod security;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use muster_api::cluster::{Member, Members, Role, Status};
 use muster_api::health::{Check, Finding, Level};
@@ -13,7 +14,7 @@ use uuid::Uuid;
 
 use super::Evidence;
 use crate::views::{self, up_elsewhere};
-use crate::words::{called, count, kept_deletes, short};
+use crate::words::{ago, called, count, kept_deletes, short};
 
 /// Two minutes without a step of any move. A step usually takes less than a second.
 const STUCK_MS: u64 = 120_000;
@@ -146,21 +147,22 @@ impl<'a> Report<'a> {
     }
 
     fn identity(&mut self, evidence: &Evidence) {
-        let mut clusters: BTreeMap<Uuid, Vec<&str>> = BTreeMap::new();
+        let mut clusters: BTreeMap<Uuid, Vec<&Status>> = BTreeMap::new();
         let mut waiting = Vec::new();
         for status in statuses(evidence) {
             match status.cluster_id {
-                Some(id) => clusters.entry(id).or_default().push(&status.name),
+                Some(id) => clusters.entry(id).or_default().push(status),
                 None => waiting.push(status.name.as_str()),
             }
         }
         if clusters.len() > 1 {
-            let sides = clusters.iter().map(|(id, names)| format!("{} ({})", names.join(", "), short(*id)));
-            let sides = sides.collect::<Vec<_>>().join(" and ");
+            let sides: Vec<String> = clusters.iter().map(|(id, nodes)| describe_cluster(*id, nodes)).collect();
             self.add(
                 Level::Critical,
-                format!("several clusters have the same name, and they never merge: {sides}"),
-                "Decide whose data to keep. Stop the nodes of the others, move their data dirs away, and start them again.",
+                format!("several clusters have the same name, and they never merge: {}", sides.join("; ")),
+                "The cluster that looks broken may have the only copy of the data. Save each with `muster backup --stale \
+                 --endpoint NODE FILE`, and decide which to keep. Then stop the nodes of the others, move their data \
+                 directories away, and start them again.",
             );
         } else {
             self.other_clusters(evidence);
@@ -444,6 +446,11 @@ impl<'a> Report<'a> {
             let what = format!("the nodes run different versions: {}", sides.collect::<Vec<_>>().join("; "));
             self.add(Level::Note, what, "This is fine during an upgrade. Finish it.");
         }
+        if statuses(evidence).any(|status| status.holds_upgrade) {
+            let what = "the upgrade is held by --hold-version, so the features of the new release are off";
+            let advice = "Run `muster finalize-upgrade` once you no longer need a way back, or roll back to the previous release.";
+            self.add(Level::Note, what, advice);
+        }
     }
 
     fn learners(&mut self, evidence: &Evidence) {
@@ -500,6 +507,26 @@ impl<'a> Report<'a> {
             }
         }
     }
+}
+
+/// Describes a cluster by the facts that tell which of two has the real data.
+fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
+    let names: Vec<&str> = nodes.iter().map(|status| status.name.as_str()).collect();
+    let max = |number: fn(&Status) -> Option<u64>| nodes.iter().filter_map(|status| number(status)).max();
+    let age = match max(|status| status.cluster_age_ms) {
+        Some(ms) => format!("{} old", ago(Duration::from_millis(ms))),
+        None => "older than release 4.0".to_owned(),
+    };
+    let revision = max(|status| Some(status.revision)).unwrap_or_default();
+    let keys =
+        max(|status| status.keys).map_or("uncounted keys".to_owned(), |keys| count(keys as usize, "key", "keys"));
+    let bytes = max(|status| Some(status.disk.state_bytes.saturating_add(status.disk.ring_bytes))).unwrap_or_default();
+    format!(
+        "{} on {} is {age}, at revision {revision}, with {keys} and {} MiB",
+        short(id),
+        names.join(", "),
+        bytes >> 20
+    )
 }
 
 fn down_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {

@@ -6,10 +6,15 @@
 //! In HPACK (RFC 7541) that changes one byte. It happens only in Go's order of fields, where no pseudo-header follows.
 //! The shorter name makes the server's table keep old entries longer than the client's, which changes no index.
 
+use crate::strangers;
+
 /// A literal field that enters the table, with this name from the static table.
 const AUTHORITY: u8 = 0x40 | 1;
 const HOST: u8 = 0x40 | 38;
 const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+/// h2 stops collecting fields at 64 KiB, and counts at least 32 bytes for each.
+const MAX_FIELDS: u64 = 2_048;
 /// The flags PADDED and PRIORITY, which move the fields.
 const MOVED: u8 = 0x28;
 /// The authority begins within the first 131 bytes of a payload.
@@ -30,12 +35,14 @@ impl Renamer {
         Self { skip, frame: Vec::new() }
     }
 
-    /// Renames the field in the next bytes of the connection.
-    pub(crate) fn rename(&mut self, mut bytes: &mut [u8]) {
+    /// Renames the field in the next bytes of the connection. Returns an estimate of the memory that the header frames
+    /// which begin in these bytes take once they are decoded.
+    pub(crate) fn rename(&mut self, mut bytes: &mut [u8]) -> u64 {
+        let mut cost = 0;
         loop {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
-            let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return };
+            let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return cost };
             bytes = rest;
             if *byte == AUTHORITY && ends_with_path(&self.frame) {
                 *byte = HOST;
@@ -43,6 +50,9 @@ impl Renamer {
             self.frame.push(*byte);
             if let [high, middle, low, kind, flags, _, _, _, _, ref payload @ ..] = self.frame[..] {
                 let left = u32::from_be_bytes([0, high, middle, low]) as usize - payload.len();
+                if payload.is_empty() && matches!(kind, HEADERS | CONTINUATION) {
+                    cost += strangers::STREAM + strangers::HEADER_BYTE * (left as u64).min(MAX_FIELDS);
+                }
                 if left == 0 || kind != HEADERS || flags & MOVED != 0 || payload.len() > REACH {
                     self.skip = left;
                     self.frame.clear();
@@ -133,7 +143,9 @@ mod tests {
         for piece in [1, 7, sent.len()] {
             let mut bytes = sent.clone();
             let mut renamer = Renamer::after(24);
-            bytes.chunks_mut(piece).for_each(|piece| renamer.rename(piece));
+            for piece in bytes.chunks_mut(piece) {
+                renamer.rename(piece);
+            }
             let (mut client, server) = tokio::io::duplex(1024);
             client.write_all(&bytes).await.unwrap();
             let mut connection = h2::server::handshake(server).await.unwrap();

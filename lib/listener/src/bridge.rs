@@ -34,7 +34,7 @@ pub(crate) async fn answer(
     peer: Rc<Peer>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == http::Method::HEAD;
-    let mut response = match to_actix(request, peer, limits.answer) {
+    let mut response = match to_actix(request, Rc::clone(&peer), limits.answer) {
         None => HttpResponse::BadRequest().finish(),
         Some(request) => tokio::select! {
             biased;
@@ -59,7 +59,7 @@ pub(crate) async fn answer(
     } else {
         while let Some(piece) = unless_reset(&mut stream, poll_fn(|cx| Pin::new(&mut body).poll_next(cx))).await? {
             let piece = piece.map_err(|_| Reason::INTERNAL_ERROR)?;
-            send(&mut stream, piece, || sleep(limits.stall)).await?;
+            send(&mut stream, piece, || sleep(limits.stall.max(peer.max_pause()))).await?;
         }
     }
     stream.send_data(Bytes::new(), true)

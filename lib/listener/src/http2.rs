@@ -16,7 +16,7 @@ use http::Request;
 use tokio::time::timeout;
 
 use crate::stream::WatchedStream;
-use crate::{Budget, NoRoom, Peer, Share};
+use crate::{Budget, NoRoom, Peer, Share, strangers};
 
 /// 256 KiB of a call's requests may wait unread, and 1 MiB of the whole connection's.
 const CALL_WINDOW: u32 = 256 << 10;
@@ -27,6 +27,8 @@ const MAX_HEAD: u32 = 64 << 10;
 const MAX_CALLS: usize = 1 << 16;
 /// The budget of open calls on connections that are not [trusted](Peer::trust).
 const MAX_UNTRUSTED_CALLS: usize = 1_024;
+/// A connection without credentials is closed if it keeps sending calls that are refused.
+const MAX_STRANGER_REFUSALS: usize = 4_096;
 /// Each connection may have four calls outside of the budgets. So it can always log in or check the server's health.
 const FREE_CALLS: usize = 4;
 /// A request for actix counts as four calls of gRPC, because it may take more memory.
@@ -91,6 +93,7 @@ pub(crate) async fn serve<'a>(
         () = progress.given_up() => return Ok(()),
     };
     let mut calls = FuturesUnordered::new();
+    let mut stranger_refusals = 0;
     let mut stopping = std::pin::pin!(stopping.fuse());
     poll_fn(|cx| {
         if progress.is_given_up() {
@@ -102,7 +105,7 @@ pub(crate) async fn serve<'a>(
         }
         // h2 would queue any number of refusals for a client that does not read them.
         let may_read = || peer.is_trusted() || !progress.is_stuck();
-        progress.allowance.set(if may_read() { READ_AHEAD } else { 0 });
+        progress.allowance.set(if may_read() { progress.read_limit(READ_AHEAD, strangers::HTTP2_READ) } else { 0 });
         loop {
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
             progress.set_calls(calls.len());
@@ -111,6 +114,10 @@ pub(crate) async fn serve<'a>(
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some((request, mut respond)) = accepted.transpose()? else { return Poll::Ready(Ok(())) };
                 let Ok(place) = places.take(&peer, calls.len(), &request) else {
+                    stranger_refusals += usize::from(!peer.is_trusted());
+                    if stranger_refusals > MAX_STRANGER_REFUSALS {
+                        return Poll::Ready(Err(Reason::ENHANCE_YOUR_CALM.into()));
+                    }
                     respond.send_reset(Reason::REFUSED_STREAM);
                     continue;
                 };

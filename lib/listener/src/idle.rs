@@ -24,7 +24,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use tokio::sync::watch;
 
 use crate::Limits;
 use crate::Peer;
+use crate::strangers::{Charge, StrangerBudget};
 use crate::tls::{self, Socket};
 
 /// How often the connections are checked, and how exact their limits are.
@@ -58,8 +59,11 @@ pub(crate) struct Progress {
     address: Option<IpAddr>,
     /// Known after the handshake of TLS.
     pub(crate) peer: OnceCell<Rc<Peer>>,
-    /// The bytes that may still be read. Only HTTP/2 limits them.
+    /// The bytes that may still be read before other connections get a turn.
     pub(crate) allowance: Cell<u64>,
+    /// The memory of the connection while it is not trusted.
+    charge: Charge,
+    monitor: Weak<IdleMonitor>,
     phase: Cell<Phase>,
     /// Ticks since the phase began or something was written.
     ticks: Cell<u32>,
@@ -88,14 +92,35 @@ impl Progress {
         }
     }
 
+    /// Counts memory against the budget for strangers, unless the connection is trusted.
+    pub(crate) fn charge(&self, bytes: u64) {
+        if self.is_trusted() { self.charge.release() } else { self.charge.add(bytes) }
+    }
+
+    /// Returns how many bytes to read in this turn: one of the two given limits, or none while the worker is closing the
+    /// connections of strangers to free memory.
+    pub(crate) fn read_limit(&self, if_trusted: u64, otherwise: u64) -> u64 {
+        if self.is_trusted() {
+            self.charge.release();
+            return if_trusted;
+        }
+        if self.monitor.upgrade().is_some_and(|monitor| monitor.shed_strangers()) { 0 } else { otherwise }
+    }
+
     /// Notes that the server has written to the connection.
     pub(crate) fn wrote(&self) {
+        if self.calls.get().is_none_or(|calls| calls == 0) {
+            self.charge.end_exchange();
+        }
         self.unanswered.set(0);
         self.enter(Phase::Resting);
     }
 
     /// A write found no room.
     pub(crate) fn blocked(&self) {
+        if !self.is_trusted() {
+            self.charge.block();
+        }
         if self.phase.get() != Phase::Stuck {
             self.enter(Phase::Stuck);
         }
@@ -203,6 +228,7 @@ pub(crate) struct IdleMonitor {
     room: usize,
     /// With so many connections, the worker accepts no more.
     capacity: usize,
+    strangers: Rc<StrangerBudget>,
 }
 
 impl IdleMonitor {
@@ -220,6 +246,7 @@ impl IdleMonitor {
             // closed.
             room: limits.connections_per_worker - limits.connections_per_worker / 8,
             capacity: limits.connections_per_worker,
+            strangers: Rc::new(StrangerBudget::new(limits.workers.unwrap_or(1))),
         }
     }
 
@@ -234,6 +261,8 @@ impl IdleMonitor {
             address,
             peer: OnceCell::new(),
             allowance: Cell::new(u64::MAX),
+            charge: Charge::new(Rc::clone(&self.strangers)),
+            monitor: Rc::downgrade(self),
             phase: Cell::new(Phase::Resting),
             ticks: Cell::new(0),
             unanswered: Cell::new(0),
@@ -267,7 +296,7 @@ impl IdleMonitor {
                 Phase::Resting | Phase::Asking if progress.calls.get().is_some() => u32::MAX,
                 Phase::Resting => self.resting,
                 Phase::Asking => self.asking,
-                Phase::Stuck => self.stuck,
+                Phase::Stuck => self.stuck.max(progress.peer.get().map_or(0, |peer| peer.max_pause().as_secs() as u32)),
                 Phase::Waiting | Phase::Endless => u32::MAX,
             };
             // The first tick may come at once.
@@ -275,6 +304,32 @@ impl IdleMonitor {
                 progress.give_up();
             }
         }
+    }
+
+    /// Closes connections of strangers if their memory exceeds its budget. Returns whether it does.
+    ///
+    /// The oldest go first, because a new connection may be about to show its credentials. Those that cost less than
+    /// the average, such as health checks, are spared.
+    fn shed_strangers(&self) -> bool {
+        if self.strangers.excess() == 0 {
+            return false;
+        }
+        let connections = self.connections.borrow();
+        connections.values().filter(|progress| progress.is_trusted()).for_each(|progress| progress.charge.release());
+        let mut strangers: Vec<_> = connections.values().filter(|progress| progress.charge.bytes() > 0).collect();
+        let average =
+            strangers.iter().map(|progress| progress.charge.bytes()).sum::<u64>() / strangers.len().max(1) as u64;
+        strangers.sort_by_key(|progress| (!progress.given_up.get(), progress.charge.bytes() < average));
+        let mut excess = self.strangers.excess();
+        let is_exceeded = excess > 0;
+        for progress in strangers {
+            if excess == 0 {
+                break;
+            }
+            excess = excess.saturating_sub(progress.charge.bytes());
+            progress.give_up();
+        }
+        is_exceeded
     }
 
     /// Closes connections, a sixteenth of all at once so that this is seldom needed.
@@ -317,6 +372,8 @@ pub(crate) struct Watched {
 impl Drop for Watched {
     fn drop(&mut self) {
         self.watch.connections.borrow_mut().remove(&self.number);
+        // actix keeps finished requests in a pool, and these refer to the connection.
+        self.progress.charge.release();
     }
 }
 

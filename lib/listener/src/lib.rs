@@ -19,6 +19,8 @@ mod io_cause;
 mod outgoing;
 mod peer;
 mod private;
+mod secured;
+mod strangers;
 mod stream;
 mod tls;
 
@@ -36,7 +38,7 @@ use actix_http::{HttpService, KeepAlive, Protocol, Request};
 use actix_server::{Server, ServerBuilder};
 use actix_service::{ServiceFactory, fn_factory, fn_service, map_config};
 use actix_web::dev::{AppConfig, Service, ServiceResponse};
-use actix_web::http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
+use actix_web::http::header::{CACHE_CONTROL, HeaderMap, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
@@ -53,6 +55,7 @@ use muster_common::tls::Renewing;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
 pub use peer::Peer;
 pub use private::{make_new_files_private, warn_unless_private};
+pub use secured::{mark_secured, stay_secured};
 use socket2::{SockRef, TcpKeepalive};
 use stream::WatchedStream;
 pub use tls::{Tls, TlsFlags};
@@ -80,8 +83,8 @@ pub struct Site {
     pub allowed_origins: Vec<String>,
     /// A further socket, which serves only health checks and `/metrics`, without TLS. See [`bind_metrics`].
     pub metrics_socket: Option<Arc<TcpListener>>,
-    /// Headers of every response of the routes.
-    pub headers: Vec<(HeaderName, HeaderValue)>,
+    /// Adds headers to every response.
+    pub add_headers: Option<AddHeaders>,
     /// If this is set, clients must use TLS.
     pub tls: Option<Tls>,
     /// The bearer token that all requests need, except health checks and `/metrics`.
@@ -91,6 +94,9 @@ pub struct Site {
     /// The handler for gRPC. Without a handler, the routes get these calls too.
     pub grpc: Option<Grpc>,
 }
+
+/// Adds headers to a response.
+pub type AddHeaders = Arc<dyn Fn(&mut HeaderMap) + Send + Sync>;
 
 /// How a service listens.
 #[derive(Debug, Clone)]
@@ -131,6 +137,7 @@ where
 {
     let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
     let workers = limits.workers.unwrap_or_else(cores);
+    limits.workers = Some(workers);
     raise_file_limit();
     limits.connections_per_worker =
         files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
@@ -140,10 +147,9 @@ where
         .workers(workers)
         .max_concurrent_connections(limits.connections_per_worker)
         .shutdown_timeout(limits.shutdown_seconds);
-    site.headers.push((CACHE_CONTROL, HeaderValue::from_static("no-store")));
     if let Some(socket) = site.metrics_socket.take() {
         let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
-        let site = Site { headers: site.headers.clone(), ..Site::default() };
+        let site = Site { add_headers: site.add_headers.clone(), ..Site::default() };
         server = listen(server, socket.try_clone()?, limits, site, Guard::for_metrics(), routes.clone())?;
     }
     let guard = Guard::new(listener.local_addr()?, &site);
@@ -267,8 +273,9 @@ fn app(
                 Ok(answer) => answer.await?,
                 Err(refused) => refused,
             };
-            for (name, value) in &site.headers {
-                response.headers_mut().insert(name.clone(), value.clone());
+            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            if let Some(add_headers) = &site.add_headers {
+                add_headers(response.headers_mut());
             }
             if let Some(origin) = origin {
                 cors::share(response.headers_mut(), origin);
@@ -347,7 +354,11 @@ where
             return Poll::Ready(Ok(()));
         }
         progress.waits(cx);
+        progress.allowance.set(progress.read_limit(u64::MAX, strangers::HTTP1_READ));
         let polled = dispatcher.as_mut().poll(cx);
+        if progress.allowance.get() == 0 {
+            cx.waker().wake_by_ref();
+        }
         endless = endless.take().or_else(endless::begun);
         // Unless it is stuck, actix has sent the head.
         if polled.is_pending() && endless.is_some() && !progress.is_stuck() {

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use muster_api::users::ROOT;
 use muster_secret::GENERATION;
@@ -24,6 +25,7 @@ pub struct Peer {
     pub missing_credential: Option<&'static str>,
     pub(crate) has_tls: bool,
     is_trusted: Cell<bool>,
+    max_pause: Cell<Duration>,
 }
 
 impl Peer {
@@ -59,6 +61,15 @@ impl Peer {
     /// may have only a few calls, and a full server closes it first.
     pub fn trust(&self) {
         self.is_trusted.set(true);
+    }
+
+    /// Lets the client stop reading for longer than [`Limits::stall`](crate::Limits::stall), for the rest of the connection.
+    pub fn allow_pauses(&self, max_pause: Duration) {
+        self.max_pause.set(max_pause);
+    }
+
+    pub(crate) fn max_pause(&self) -> Duration {
+        self.max_pause.get()
     }
 
     /// Whether [`Self::trust`] was called.

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use crate::Peer;
 use crate::authority::Renamer;
 use crate::idle::Progress;
+use crate::strangers;
 use crate::tls::Socket;
 
 /// The stream that actix or h2 reads and writes.
@@ -46,7 +47,10 @@ impl WatchedStream {
     fn note(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_written = true;
         match written {
-            Poll::Ready(Ok(1..)) => self.progress.wrote(),
+            Poll::Ready(Ok(length @ 1..)) => {
+                self.progress.charge(length as u64 * strangers::BYTE);
+                self.progress.wrote();
+            }
             Poll::Ready(Ok(0) | Err(_)) => {}
             Poll::Pending => self.progress.blocked(),
         }
@@ -73,20 +77,35 @@ impl AsyncRead for WatchedStream {
             into.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if self.progress.allowance.get() == 0 {
-            // `http2::serve` wakes the task.
+        let allowance = usize::try_from(self.progress.allowance.get()).unwrap_or(usize::MAX);
+        if allowance == 0 {
+            // `http1` or `http2::serve` wakes the task.
             return Poll::Pending;
         }
         let before = into.filled().len();
-        let read = match self.stream()?.poll_read(cx, into) {
+        let read = if allowance < into.remaining() {
+            let mut part = ReadBuf::new(into.initialize_unfilled_to(allowance));
+            let read = self.stream()?.poll_read(cx, &mut part);
+            let length = part.filled().len();
+            into.advance(length);
+            read
+        } else {
+            self.stream()?.poll_read(cx, into)
+        };
+        let read = match read {
             // Many clients close without ending TLS first. HTTP notices by itself if a request is cut short.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => read,
         };
-        if let Some(renamer) = &mut self.renamer {
-            renamer.rename(&mut into.filled_mut()[before..]);
-        }
-        self.progress.read(into.filled().len() - before);
+        let bytes = &mut into.filled_mut()[before..];
+        let is_trusted = self.peer.is_trusted();
+        let header_cost = match &mut self.renamer {
+            Some(renamer) => renamer.rename(bytes),
+            None if is_trusted => 0,
+            None => strangers::cost_of_http1_heads(bytes),
+        };
+        self.progress.charge(header_cost + bytes.len() as u64 * strangers::BYTE);
+        self.progress.read(bytes.len());
         if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
             self.progress.has_left.send_replace(true);
         }

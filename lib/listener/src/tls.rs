@@ -78,6 +78,8 @@ pub struct TlsFlags {
 pub struct Tls {
     setup: Arc<Renewing<Setup>>,
     secret: Option<SecretFile>,
+    /// The names for the certificates that the server signs with the secret.
+    names: Arc<[String]>,
     needs_certificate: bool,
     clock: Arc<Clock>,
 }
@@ -85,18 +87,19 @@ pub struct Tls {
 /// The wall-clock time for which certificates are signed, and against which those of clients are checked.
 struct Clock(Mutex<Box<dyn Fn() -> SystemTime + Send>>);
 
-/// The content of the files.
+/// The content of the certificate files.
 struct Setup {
-    identity: ServerIdentity,
+    /// `None`: the server signs its own certificates with the secret.
+    identity: Option<Arc<CertifiedKey>>,
     client_authorities: RootCertStore,
-    /// By the address at which clients arrive, with the time of their making.
-    configs: Mutex<HashMap<IpAddr, (SystemTime, Arc<ServerConfig>)>>,
+    /// By the address at which clients arrive.
+    configs: Mutex<HashMap<IpAddr, CachedConfig>>,
 }
 
-enum ServerIdentity {
-    Given(Arc<CertifiedKey>),
-    /// The server signs its certificates with the secret, for these names.
-    Signed(Arc<Secrets>, Vec<String>),
+struct CachedConfig {
+    config: Arc<ServerConfig>,
+    made: SystemTime,
+    secrets: Option<Arc<Secrets>>,
 }
 
 /// A connection, with or without TLS.
@@ -121,12 +124,12 @@ impl TlsFlags {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut names = [names, &self.tls_name, &[&host, "localhost", "127.0.0.1", "::1"].map(String::from)].concat();
         names.retain(|name| server_name(name).is_ok());
-        let paths = [&self.secret, &self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
+        let paths = [&self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
         let flags = self.clone();
-        let setup = Arc::new(Renewing::new(paths.collect(), move || flags.read(&names))?);
         let tls = Tls {
-            setup,
-            secret: self.open_secret()?,
+            secret: self.secret.as_deref().map(SecretFile::open).transpose()?,
+            setup: Arc::new(Renewing::new(paths.collect(), move || flags.read())?),
+            names: names.into(),
             needs_certificate: self.tls_client_ca.is_some(),
             clock: Arc::default(),
         };
@@ -136,26 +139,15 @@ impl TlsFlags {
         Ok(Some(tls))
     }
 
-    /// The file of `--secret`, if there is one.
-    ///
-    /// # Errors
-    /// When it cannot be used.
-    pub fn open_secret(&self) -> Result<Option<SecretFile>, FileError> {
-        self.secret.as_deref().map(SecretFile::open).transpose()
-    }
-
-    fn read(&self, names: &[String]) -> Result<Setup, FileError> {
-        let secrets = self.open_secret()?.map(|file| file.current());
+    fn read(&self) -> Result<Setup, FileError> {
         // clap would not see flags from the configuration file as present.
-        let identity = match (&self.tls_cert, &self.tls_key, &secrets) {
-            (Some(cert), Some(key), _) => ServerIdentity::Given(Arc::new(tls::identity(cert, key)?)),
-            (None, None, Some(secrets)) => ServerIdentity::Signed(secrets.clone(), names.to_vec()),
+        let identity = match (&self.tls_cert, &self.tls_key, &self.secret) {
+            (Some(cert), Some(key), _) => Some(Arc::new(tls::identity(cert, key)?)),
+            (None, None, Some(_)) => None,
             _ => return Err(FileError("TLS needs both --tls-cert and --tls-key, or only --secret".to_owned())),
         };
         let given = self.tls_client_ca.as_deref().map(tls::authorities).transpose()?;
-        let mut client_authorities = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
-        client_authorities
-            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(Authority::der));
+        let client_authorities = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
         Ok(Setup { identity, client_authorities, configs: Mutex::default() })
     }
 }
@@ -202,9 +194,7 @@ impl Tls {
 
     /// Whether clients must use TLS. False while an open cluster is being secured.
     pub fn is_required(&self) -> bool {
-        self.needs_certificate
-            || self.is_secret_enforced()
-            || matches!(self.setup.current().identity, ServerIdentity::Given(_))
+        self.needs_certificate || self.is_secret_enforced() || self.setup.current().identity.is_some()
     }
 
     /// Whether all clients must show a certificate.
@@ -214,7 +204,7 @@ impl Tls {
 
     /// When the first certificate of `--tls-cert` expires. `None`: the server renews its certificate by itself.
     pub fn expiry(&self) -> Option<SystemTime> {
-        let ServerIdentity::Given(identity) = &self.setup.current().identity else { return None };
+        let identity = self.setup.current().identity.clone()?;
         let chain = identity.cert.iter().filter_map(|der| Certificate::from_der(der).ok());
         chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
     }
@@ -222,44 +212,51 @@ impl Tls {
     fn has_authority(&self, name: &str) -> bool {
         self.secret.iter().any(|secret| secret.current().authorities().iter().any(|authority| authority.name() == name))
     }
-}
 
-impl Setup {
-    fn config(&self, address: IpAddr, clock: &Arc<Clock>) -> io::Result<Arc<ServerConfig>> {
-        let now = clock.now();
-        let mut configs = self.configs.lock();
-        if let Some((made, config)) = configs.get(&address)
-            && now.duration_since(*made).is_ok_and(|age| age < RENEWAL)
+    /// Returns the configuration for clients that arrive at this address.
+    fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
+        let now = self.clock.now();
+        let setup = self.setup.current();
+        let secrets = self.secret.as_ref().map(SecretFile::current);
+        let mut configs = setup.configs.lock();
+        if let Some(cached) = configs.get(&address)
+            && now.duration_since(cached.made).is_ok_and(|age| age < RENEWAL)
+            && cached.secrets.as_ref().map(Arc::as_ptr) == secrets.as_ref().map(Arc::as_ptr)
         {
-            return Ok(config.clone());
+            return Ok(cached.config.clone());
         }
         if configs.len() == MAX_ADDRESSES {
             configs.clear();
         }
-        let config = Arc::new(self.make_config(address, clock).map_err(io::Error::other)?);
-        configs.insert(address, (now, config.clone()));
+        let config = Arc::new(self.make_config(&setup, secrets.as_deref(), address).map_err(io::Error::other)?);
+        configs.insert(address, CachedConfig { config: config.clone(), made: now, secrets });
         Ok(config)
     }
 
     fn make_config(
         &self,
+        setup: &Setup,
+        secrets: Option<&Secrets>,
         address: IpAddr,
-        clock: &Arc<Clock>,
     ) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
-        let identity = match &self.identity {
-            ServerIdentity::Given(identity) => identity.clone(),
-            ServerIdentity::Signed(secrets, names) => {
-                let names = [&names[..], &[address.to_string()]].concat();
-                Arc::new(secrets.in_use().issue_to_server(&names, clock.now())?.into_identity()?)
+        let identity = match &setup.identity {
+            Some(identity) => identity.clone(),
+            None => {
+                let names = [&self.names[..], &[address.to_string()]].concat();
+                let authority = secrets.ok_or("there is neither a certificate nor a secret")?.in_use();
+                Arc::new(authority.issue_to_server(&names, self.clock.now())?.into_identity()?)
             }
         };
-        let clients = match self.client_authorities.clone() {
+        let mut client_authorities = setup.client_authorities.clone();
+        client_authorities
+            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(Authority::der));
+        let clients = match client_authorities {
             none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
             some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
                 .allow_unauthenticated()
                 .build()?,
         };
-        let mut config = ServerConfig::builder_with_details(tls::provider(), clock.clone())
+        let mut config = ServerConfig::builder_with_details(tls::provider(), self.clock.clone())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(clients)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
@@ -283,7 +280,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
         return Ok((Either::Left(stream), peer));
     }
     let client = stream.peer_addr()?.ip();
-    let config = tls.setup.current().config(stream.local_addr()?.ip().to_canonical(), &tls.clock)?;
+    let config = tls.config(stream.local_addr()?.ip().to_canonical())?;
     let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData {
             REFUSED_HANDSHAKE
@@ -327,13 +324,15 @@ mod tests {
 
     #[test]
     fn a_certificate_is_renewed_daily_and_after_a_clock_reset() {
-        let identity = ServerIdentity::Signed(Arc::new(Secrets::generate(false).unwrap()), Vec::new());
-        let setup = Setup { identity, client_authorities: RootCertStore::empty(), configs: Mutex::default() };
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&secret, Secrets::generate(false).unwrap().to_text()).unwrap();
+        let tls =
+            TlsFlags { secret: Some(secret.path().to_owned()), ..TlsFlags::default() }.load(&[]).unwrap().unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
         let is_renewed = |made: SystemTime| {
-            let old = setup.config(address, &Arc::default()).unwrap();
-            setup.configs.lock().insert(address, (made, old.clone()));
-            !Arc::ptr_eq(&old, &setup.config(address, &Arc::default()).unwrap())
+            let old = tls.config(address).unwrap();
+            tls.setup.current().configs.lock().get_mut(&address).unwrap().made = made;
+            !Arc::ptr_eq(&old, &tls.config(address).unwrap())
         };
         assert!(!is_renewed(SystemTime::now() - RENEWAL / 2));
         assert!(is_renewed(SystemTime::now() - RENEWAL));

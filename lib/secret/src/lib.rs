@@ -7,7 +7,7 @@
 //!                                    └─> the certificates in the profiles of applications
 //! ```
 //!
-//! The file has the format of a [`Keyring`]: servers use its first secret, and accept all. They notice a changed file
+//! The file has the format of a [`Keyring`], with a line for the [`Stage`] during a rotation. Servers use its first secret, and accept all. They notice a changed file
 //! within seconds, and never write to it.
 
 mod authority;
@@ -22,8 +22,10 @@ use ring::rand::SystemRandom;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
-/// This line marks a file whose second secret is the new one.
-const ADDED: &str = "# The second secret is new. The next step of the rotation begins to use it.";
+/// A file with two secrets has one of these lines, because their order does not tell which is the new one.
+const STAGE_LINES: [(Stage, &str); 2] = [(Stage::Added, "stage = added"), (Stage::Switched, "stage = switched")];
+/// Release 3.8 marked the stage `Added` with this comment, and `Switched` by its absence.
+const OLD_ADDED_COMMENT: &str = "# The second secret is new. The next step of the rotation begins to use it.";
 
 /// The content of a secret's file.
 #[derive(Debug)]
@@ -43,6 +45,8 @@ pub enum Stage {
     Added,
     /// Servers use the new secret, and accept the old one.
     Switched,
+    /// There are two secrets, but the file does not say which is the new one. Servers use the first, and accept both.
+    Unknown,
 }
 
 /// A file with [`Secrets`] that may change. Cheap to clone.
@@ -55,7 +59,11 @@ impl Secrets {
     /// # Errors
     /// When the system has no random numbers.
     pub fn generate(is_running: bool) -> Result<Self, String> {
-        if is_running { Self::added_to(&Keyring::default()) } else { Self::new(Keyring::sealed(random_key()?), false) }
+        if is_running {
+            Self::added_to(&Keyring::default())
+        } else {
+            Self::new(Keyring::sealed(random_key()?), Stage::Settled)
+        }
     }
 
     /// Parses the text of a file.
@@ -63,18 +71,32 @@ impl Secrets {
     /// # Errors
     /// When the text is invalid. The error shows no secret.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Self::new(Keyring::parse(text).map_err(|error| error.to_string())?, text.contains(ADDED))
+        let mut stage = if text.contains(OLD_ADDED_COMMENT) { Stage::Added } else { Stage::Unknown };
+        let mut keys = String::new();
+        for line in text.lines() {
+            match STAGE_LINES.iter().find(|(_, known)| *known == line.trim()) {
+                Some((named, _)) => stage = *named,
+                None => keys += line,
+            }
+            keys += "\n";
+        }
+        Self::new(Keyring::parse(&keys).map_err(|error| error.to_string())?, stage)
     }
 
     fn added_to(keyring: &Keyring) -> Result<Self, String> {
-        Self::new(keyring.after(&Change::Add(Entry::Key(random_key()?))).map_err(|error| error.to_string())?, true)
+        Self::new(
+            keyring.after(&Change::Add(Entry::Key(random_key()?))).map_err(|error| error.to_string())?,
+            Stage::Added,
+        )
     }
 
-    fn new(keyring: Keyring, is_added: bool) -> Result<Self, String> {
+    /// `stage` counts only if the keyring does not determine it.
+    fn new(keyring: Keyring, stage: Stage) -> Result<Self, String> {
         let stage = match keyring.entries() {
             [Entry::Key(_)] => Stage::Settled,
-            [first, Entry::Key(_)] if is_added || *first == Entry::Plain => Stage::Added,
-            [Entry::Key(_), _] => Stage::Switched,
+            [Entry::Plain, Entry::Key(_)] => Stage::Added,
+            [Entry::Key(_), Entry::Plain] => Stage::Switched,
+            [Entry::Key(_), Entry::Key(_)] => stage,
             _ => return Err("it must hold one secret, or two in a rotation; `muster secret new` makes one".to_owned()),
         };
         let authorities = keyring.keys().map(Authority::derive).collect::<Result<_, _>>()?;
@@ -84,21 +106,36 @@ impl Secrets {
     /// The next stage of a rotation.
     ///
     /// # Errors
-    /// When the system has no random numbers.
+    /// When the stage is unknown, or the system has no random numbers.
     pub fn rotated(&self) -> Result<Self, String> {
         let change = match (self.stage, self.keyring.entries()) {
             (Stage::Added, [_, new]) => Change::Use(new.name()),
             (Stage::Switched, [_, old]) => Change::Remove(old.name()),
+            (Stage::Unknown, _) => {
+                let why = "the file has two secrets, but does not say which is new. Add the line `stage = added` if the \
+                           second is new, or `stage = switched` if the first is. Release 3.8 wrote no line after step 2";
+                return Err(why.to_owned());
+            }
             _ => return Self::added_to(&self.keyring),
         };
-        Self::new(self.keyring.after(&change).map_err(|error| error.to_string())?, false)
+        Self::new(self.keyring.after(&change).map_err(|error| error.to_string())?, Stage::Switched)
     }
 
     /// The text of the file.
     pub fn to_text(&self) -> String {
         let keys = self.keyring.to_text();
         let secrets = keys.lines().filter(|line| !line.starts_with('#'));
-        secrets.chain((self.stage == Stage::Added).then_some(ADDED)).flat_map(|line| [line, "\n"]).collect()
+        secrets.chain(self.stage_line()).flat_map(|line| [line, "\n"]).collect()
+    }
+
+    /// Whether the text has a line that release 3.8 cannot read.
+    pub fn needs_release_4(&self) -> bool {
+        self.stage_line().is_some()
+    }
+
+    fn stage_line(&self) -> Option<&'static str> {
+        let (_, line) = STAGE_LINES.iter().find(|(stage, _)| *stage == self.stage)?;
+        self.is_enforced().then_some(line)
     }
 
     /// How far a rotation has come.
@@ -156,7 +193,7 @@ impl SecretFile {
         file.map(Arc::new).map(Self)
     }
 
-    /// Its present content. May block on the disk.
+    /// Returns its current content. Never touches the disk.
     pub fn current(&self) -> Arc<Secrets> {
         self.0.current()
     }
@@ -164,6 +201,17 @@ impl SecretFile {
     /// The credentials of root, for a client.
     pub fn into_issuer(self) -> Arc<dyn Issuer> {
         Arc::new(self)
+    }
+}
+
+/// The credentials of a client that only a server with this very file accepts, and that trusts only such a server.
+impl Issuer for Secrets {
+    fn authorities(&self) -> Vec<CertificateDer<'static>> {
+        vec![self.in_use().der()]
+    }
+
+    fn identity(&self) -> Option<CertifiedKey> {
+        self.newest().issue_to_root().and_then(Issued::into_identity).ok()
     }
 }
 

@@ -1,199 +1,181 @@
-//! The limit on the work that clients may cause at a time, for every protocol.
+//! Decides whether this node takes a call, for both APIs. It comes before the client is identified, because the users that
+//! identify it may themselves be missing or outdated.
 //!
-//! A request over a limit is refused at once. That is kinder to the client than a queue that it cannot see. Only real
-//! work counts: a client that announces a large body, or that sends slowly, takes no other client's place.
-//! A client can hold a waiting request or a partial body for long. So these have a [`Budget`], which it cannot use up.
-//!
-//! The queues behind this limit (`raft/proposer.rs`, `raft/rounds.rs`) are longer than it. They bound what other nodes
-//! forward, and clients of this node cannot fill them.
+//! Each HTTP route and each method of etcd's API names its [`CallClass`]. [`admit`] is the whole policy, and
+//! `testdata/admission.txt` lists its result for every input.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use muster_listener::{Budget, NoRoom, Peer, Remote, Share};
+use muster_listener::Peer;
 
-use crate::memory;
+use super::AppState;
+use super::limits::Overloaded;
+use crate::model::WriteError;
 
-/// 4,096 requests: several hundred milliseconds of work at full speed. More requests would only wait longer.
-const MAX_IN_FLIGHT: usize = 4_096;
-/// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
-const MAX_WAITING: usize = 4_096;
-/// 1,024 of the requests in flight may wait for a leader before their clients are identified.
-const MAX_UNIDENTIFIED: usize = 1_024;
-/// 64 MiB of bodies that are being received or are not written yet. Four of the largest bodies always fit.
-const BODY_BUDGET: usize = 64 << 20;
-
-/// A limit is reached. The request was not begun, and the client may send it again a little later.
+/// What a call needs from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Overloaded;
+pub(super) enum CallClass {
+    /// It shows nothing but the node's health, its metrics or its release.
+    Health,
+    /// It is answered from what this node has, or its handler fails or waits for a leader by itself.
+    Local,
+    /// Like [`Self::Local`], but it shows the addresses of the members.
+    Members,
+    /// A read that waits until the node has data, because etcd's clients do not fail over.
+    Read,
+    /// It uses the ring, which works without a leader and then goes by the users that this node has.
+    Ring,
+    /// It changes something, so it must be checked against the current users.
+    Write,
+}
 
-impl From<NoRoom> for Overloaded {
-    fn from(_: NoRoom) -> Self {
-        Self
+/// What the client's connection proves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Connection {
+    /// It lacks TLS or a certificate that this node requires.
+    Insecure,
+    /// It has whatever this node requires. The client may still have to log in.
+    Ordinary,
+    /// Its certificate shows that the client holds the cluster's secret.
+    Root,
+}
+
+/// Whether `--secret` demands users that this node's data does not have yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Users {
+    Pending,
+    Settled,
+}
+
+/// How current this node's data is, including its users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Data {
+    /// The node has no data, and no other node reports users.
+    Missing,
+    /// The node has no data, and another node reports that the cluster has users.
+    MissingWithUsers,
+    /// The node was down or cut off, and may have missed changes.
+    Outdated,
+    Current,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Serve,
+    /// Catch up with a leader, and then serve.
+    Wait,
+    Refuse(Reason),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    Insecure,
+    NoUsers,
+    NoData,
+}
+
+/// Why a call was not admitted. Nothing was done.
+#[derive(Debug)]
+pub(super) enum Refusal {
+    /// The connection lacks this credential.
+    Unauthenticated(&'static str),
+    /// This node cannot serve the call now, but another node may.
+    Unavailable(WriteError),
+    Overloaded(Overloaded),
+}
+
+fn decide(class: CallClass, connection: Connection, users: Users, data: Data) -> Decision {
+    use CallClass::{Health, Local, Members, Read, Ring, Write};
+    use Connection::{Insecure, Ordinary, Root};
+    use Data::{Current, Missing, MissingWithUsers, Outdated};
+    use Decision::{Refuse, Serve, Wait};
+    match (class, connection, users, data) {
+        (Health, ..) => Serve,
+        (_, Insecure, ..) => Refuse(Reason::Insecure),
+        (_, Ordinary, Users::Pending, _) => Refuse(Reason::NoUsers),
+
+        (Local, ..) => Serve,
+        (Members, Ordinary, _, MissingWithUsers) => Refuse(Reason::NoUsers),
+        (Members, Root, _, MissingWithUsers) | (Members, _, _, Missing | Outdated | Current) => Serve,
+        (Read, _, _, Missing | MissingWithUsers) => Wait,
+        (Read, _, _, Outdated | Current) => Serve,
+        (Ring, _, _, Missing | MissingWithUsers) => Refuse(Reason::NoData),
+        (Ring, _, _, Outdated | Current) => Serve,
+        (Write, _, _, Missing | MissingWithUsers | Outdated) => Wait,
+        (Write, _, _, Current) => Serve,
     }
 }
 
-/// Counts requests in progress and the bytes of their bodies.
-#[derive(Debug)]
-pub(crate) struct Admission {
-    in_flight: AtomicUsize,
-    waiting: Budget,
-    unidentified: Budget,
-    bodies: Budget,
-}
+/// Admits a call. `timeout` is evaluated only if the call has to wait for a leader.
+pub(super) async fn admit(
+    app: &AppState,
+    class: CallClass,
+    peer: Option<&Peer>,
+    credentials: Option<&[u8]>,
+    timeout: impl FnOnce() -> Duration,
+) -> Result<(), Refusal> {
+    let missing_credential = peer.and_then(|peer| peer.missing_credential);
+    let connection = match peer {
+        _ if missing_credential.is_some() => Connection::Insecure,
+        Some(peer) if peer.is_root() => Connection::Root,
+        Some(_) | None => Connection::Ordinary,
+    };
+    let users = if app.gate.awaits_users() { Users::Pending } else { Users::Settled };
+    let has_data = app.keyspace.has_data();
+    let data = match has_data {
+        Ok(()) if app.keyspace.is_in_touch() => Data::Current,
+        Ok(()) => Data::Outdated,
+        Err(_) if app.admin.view.roster().has_users() => Data::MissingWithUsers,
+        Err(_) => Data::Missing,
+    };
 
-/// A request that counts as one in flight until this is dropped.
-#[derive(Debug)]
-pub(crate) struct InFlight<'a>(&'a AtomicUsize);
-
-/// A request that does not count as one in flight while it waits for its client or for other writes.
-#[derive(Debug)]
-pub(crate) struct WaitPermit<'a> {
-    in_flight: &'a AtomicUsize,
-    waiting: Option<Share>,
-}
-
-impl Admission {
-    pub(crate) fn new(max_value_size: usize) -> Self {
-        let bodies = Budget::new(memory::fit(BODY_BUDGET).max(max_value_size.saturating_mul(5)));
-        Self {
-            in_flight: AtomicUsize::new(0),
-            waiting: Budget::new(MAX_WAITING),
-            unidentified: Budget::new(MAX_UNIDENTIFIED),
-            bodies,
+    let decision = decide(class, connection, users, data);
+    // This comes before the wait, so that users keep their connections while there is no leader. Health checks need no
+    // credentials, so they must not reveal whether some are valid.
+    if let (Decision::Serve | Decision::Wait, Some(peer)) = (decision, peer)
+        && class != CallClass::Health
+    {
+        app.gate.recognize(credentials, peer);
+    }
+    match decision {
+        Decision::Serve => Ok(()),
+        Decision::Wait => {
+            let _permit = app.load.unidentified(peer).map_err(Refusal::Overloaded)?;
+            Box::pin(app.keyspace.await_leader_contact(timeout())).await.map_err(Refusal::Unavailable)
         }
-    }
-
-    /// Admits a request. Health checks and metrics are `always` admitted.
-    pub(crate) fn request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
-        // Relaxed, because the count publishes nothing else. Added before the check, so that two requests cannot both
-        // take the last place.
-        let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let request = InFlight(&self.in_flight);
-        if always || before < MAX_IN_FLIGHT { Ok(request) } else { Err(Overloaded) }
-    }
-
-    /// Admits a wait that comes before the check of credentials. A [trusted](Peer::trust) connection needs no place.
-    pub(crate) fn unidentified(&self, peer: Option<&Peer>) -> Result<Option<Share>, Overloaded> {
-        let untrusted = peer.filter(|peer| !peer.is_trusted());
-        Ok(untrusted.map(|peer| self.unidentified.take(peer.address, 1)).transpose()?)
-    }
-
-    /// Admits a body of up to `bytes` bytes if they would fit now. [`Share::grow`] counts them as they arrive.
-    pub(crate) fn body(&self, client: Remote, bytes: usize) -> Result<Share, Overloaded> {
-        let fits = bytes == 0 || self.bodies.has_room(client, bytes);
-        if fits { Ok(self.bodies.share(client)) } else { Err(Overloaded) }
-    }
-
-    /// Sets a request aside while its client sends. The number of connections bounds such requests.
-    pub(crate) fn await_client(&self) -> WaitPermit<'_> {
-        self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        WaitPermit { in_flight: &self.in_flight, waiting: None }
-    }
-
-    /// Sets a request aside while it waits for writes of other clients.
-    pub(crate) fn await_others(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
-        let waiting = self.waiting.take(client, 1)?;
-        let mut permit = self.await_client();
-        permit.waiting = Some(waiting);
-        Ok(permit)
-    }
-
-    /// The number of requests in flight.
-    pub(crate) fn in_flight(&self) -> usize {
-        self.in_flight.load(Ordering::Relaxed)
-    }
-
-    /// The number of reads that wait for a revision.
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting.used()
-    }
-
-    /// Bytes of bodies in memory.
-    pub(crate) fn body_bytes(&self) -> usize {
-        self.bodies.used()
-    }
-}
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl WaitPermit<'_> {
-    /// Counts the request as one in flight again.
-    ///
-    /// # Errors
-    /// When too many are in flight by now.
-    pub(crate) fn resume(mut self) -> Result<(), Overloaded> {
-        let in_flight = self.in_flight;
-        self.waiting = None;
-        drop(self);
-        if in_flight.load(Ordering::Relaxed) > MAX_IN_FLIGHT { Err(Overloaded) } else { Ok(()) }
-    }
-}
-
-impl Drop for WaitPermit<'_> {
-    fn drop(&mut self) {
-        // The request's `InFlight` subtracts it again.
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        Decision::Refuse(Reason::Insecure) => Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default())),
+        Decision::Refuse(Reason::NoUsers) => {
+            Err(Refusal::Unavailable(WriteError::NotReady("this node has yet to get the users; ask again".to_owned())))
+        }
+        Decision::Refuse(Reason::NoData) => has_data.map_err(|error| Refusal::Unavailable(error.into())),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fmt::Write;
+
     use super::*;
 
     #[test]
-    fn requests_over_the_limit_are_refused_until_one_ends() {
-        let admission = Admission::new(1 << 20);
-        let mut taken: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
-        assert!(admission.request(false).is_err());
-        assert!(admission.request(true).is_ok());
-        taken.pop();
-        assert!(admission.request(false).is_ok());
-        drop(taken);
-        assert_eq!(admission.in_flight(), 0);
-    }
-
-    #[test]
-    fn four_of_the_largest_bodies_fit_the_budget() {
-        let admission = Admission::new(32 << 20);
-        let four = [(); 4].map(|()| {
-            let mut share = admission.body(None, 32 << 20).unwrap();
-            share.grow(32 << 20).unwrap();
-            share
-        });
-        assert!(admission.body(None, 32 << 20).is_err());
-        drop(four);
-        assert_eq!(admission.body_bytes(), 0);
-    }
-
-    #[test]
-    fn announced_bodies_take_no_room_before_they_arrive() {
-        let admission = Admission::new(32 << 20);
-        let announced = [(); 100].map(|()| admission.body(None, 32 << 20).unwrap());
-        assert_eq!(admission.body_bytes(), 0);
-        let mut one = admission.body(None, 1).unwrap();
-        one.grow(1).unwrap();
-        drop((announced, one));
-        assert_eq!(admission.body_bytes(), 0);
-    }
-
-    #[test]
-    fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
-        let admission = Admission::new(1 << 20);
-        let first = admission.request(false).unwrap();
-        let permit = admission.await_client();
-        let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
-        assert!(permit.resume().is_err());
-        others.truncate(MAX_IN_FLIGHT / 2);
-        let permit = admission.await_others(None).unwrap();
-        assert_eq!((admission.in_flight(), admission.waiting()), (MAX_IN_FLIGHT / 2, 1));
-        permit.resume().unwrap();
-        // The client gave up while the request waited.
-        drop(admission.await_others(None).unwrap());
-        drop((first, others));
-        assert_eq!((admission.in_flight(), admission.waiting()), (0, 0));
+    fn every_combination_has_the_reviewed_decision() {
+        use CallClass::{Health, Local, Members, Read, Ring};
+        let columns = [Data::Missing, Data::MissingWithUsers, Data::Outdated, Data::Current];
+        let cells = |cells: [String; 4]| cells.map(|cell| format!("{cell:18}")).concat().trim_end().to_owned();
+        let mut table = format!("{:28}{}\n", "class, connection, users", cells(columns.map(|it| format!("{it:?}"))));
+        for class in [Health, Local, Members, Read, Ring, CallClass::Write] {
+            for connection in [Connection::Insecure, Connection::Ordinary, Connection::Root] {
+                for users in [Users::Pending, Users::Settled] {
+                    let decisions = columns.map(|data| format!("{:?}", decide(class, connection, users, data)));
+                    writeln!(table, "{:28}{}", format!("{class:?} {connection:?} {users:?}"), cells(decisions))
+                        .unwrap();
+                }
+            }
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/admission.txt");
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::write(path, &table).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(path).unwrap(), table, "rerun with UPDATE=1, and review the diff");
     }
 }

@@ -41,6 +41,7 @@ const CATCH_UP: Duration = Duration::from_millis(250);
 const MAX_POWERLESS_REQUEST: usize = 64 << 10;
 
 static FAILED_LOGIN: RareWarning = RareWarning::new(module_path!());
+static DENIED_CALL: RareWarning = RareWarning::new(module_path!());
 
 /// The client of a request.
 #[derive(Debug, Clone, Default)]
@@ -104,6 +105,9 @@ impl Caller {
 
     /// The caller's rights under these users and roles.
     pub(super) fn rights(&self, users: &Users) -> Result<Rights<'_>, Denial> {
+        if users.enabled && self.login.as_ref().is_some_and(Login::is_rotated_out) {
+            return Err(AccessError::Unproven.into());
+        }
         self.author.rights(users).map_err(|error| match error {
             AccessError::UnknownCertificate => {
                 let name = self.name().unwrap_or_default();
@@ -118,7 +122,7 @@ impl Caller {
 
     /// The login, if the client has sent a password.
     pub(super) fn with_password(&self) -> Option<&Login> {
-        self.login.as_ref().filter(|login| login.has_password)
+        self.login.as_ref().filter(|login| login.has_password())
     }
 
     /// Makes a change to the cluster or its users, and logs it with its result.
@@ -190,14 +194,6 @@ impl Gate {
         self.tls.as_ref().is_some_and(|tls| !self.is_enabled() && tls.is_secret_enforced())
     }
 
-    /// Until then, lets only holders of the secret in. Call it before any other check.
-    pub(super) fn allow_peer(&self, peer: Option<&Peer>) -> Result<(), Denial> {
-        if self.awaits_users() && !peer.is_some_and(Peer::is_root) {
-            return Err(ReadError::NotReady("this node has yet to get the users; ask again".to_owned()).into());
-        }
-        Ok(())
-    }
-
     /// Lowers the limit of a request for a user who may use no key. Parsing takes many times a request's size.
     pub(super) fn request_limit(&self, caller: &Caller, limit: usize) -> usize {
         let users = self.users.borrow();
@@ -224,7 +220,7 @@ impl Gate {
             return Ok(Caller { author, login: None, address });
         };
         let login = match self.logins.recall(credentials, &self.users()) {
-            Some(login) if login.has_password && self.guesses.are_used_up(address, &login.name) => {
+            Some(login) if login.has_password() && self.guesses.are_used_up(address, &login.name) => {
                 return Err(Denial::TooManyGuesses);
             }
             Some(login) => Some(login),
@@ -305,6 +301,25 @@ impl Gate {
     fn note_failure(&self, client: Remote, what: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         FAILED_LOGIN.log(format_args!("audit: {} sent {what}", Caller::anonymous(client)));
+    }
+
+    /// Like [`Self::allow`], and logs the denial of an administrative call.
+    pub(super) fn allow_call(&self, caller: &Caller, level: Level, call: impl Display) -> Result<(), Denial> {
+        let allowed = self.allow(caller, level);
+        if let (Level::Root, Err(denial)) = (level, &allowed) {
+            DENIED_CALL.log(format_args!("audit: {caller} was denied {call}: {denial}"));
+        }
+        allowed
+    }
+
+    /// Refuses a caller whose token has expired since its stream was opened.
+    pub(super) fn require_unexpired(&self, caller: &Caller) -> Result<(), Denial> {
+        match &caller.login {
+            Some(login) if self.is_enabled() && self.logins.has_expired(login, &self.users()) => {
+                Err(AccessError::Unproven.into())
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Allows a call.

@@ -10,12 +10,13 @@
 //! last use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use muster_cluster::keyring::Entry;
+use muster_cluster::keyring::{Entry, EntryName};
 use muster_cluster::world;
 use muster_listener::{Budget, Consumer, Remote, Share};
 use muster_secret::SecretFile;
@@ -44,8 +45,21 @@ const MAX_REMEMBERED: usize = 1 << 14;
 pub(super) struct Login {
     pub(super) name: Arc<str>,
     signer: [u8; 32],
-    /// Whether the client has sent a password.
-    pub(super) has_password: bool,
+    /// `None`: the client has sent a password.
+    token: Option<Arc<Token>>,
+}
+
+/// A token that was valid when it was checked.
+struct Token {
+    credentials: Vec<u8>,
+    /// With `--secret`: its file, and the secret in it that has signed the token.
+    signed_by: Option<(SecretFile, EntryName)>,
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").finish_non_exhaustive()
+    }
 }
 
 /// Checks credentials.
@@ -66,9 +80,20 @@ pub(super) struct Logins {
 }
 
 impl Login {
-    /// Whether the user still exists, with the same password.
+    /// Whether the user still exists with the same password, and no rotation has invalidated the token.
     fn is_current(&self, users: &Users) -> bool {
-        users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer)
+        users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer) && !self.is_rotated_out()
+    }
+
+    /// Whether the client has sent a password.
+    pub(super) fn has_password(&self) -> bool {
+        self.token.is_none()
+    }
+
+    /// Whether a rotation has removed the secret that signed the token.
+    pub(super) fn is_rotated_out(&self) -> bool {
+        let Some((file, name)) = self.token.as_ref().and_then(|token| token.signed_by.as_ref()) else { return false };
+        !file.current().keyring().entries().iter().any(|entry| entry.name() == *name)
     }
 
     /// The user as the author of requests.
@@ -133,15 +158,15 @@ impl Logins {
     pub(super) fn token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
         let end = (self.clock.now() + ttl).as_secs() << 1 | u64::from(slides);
         let claim = [&end.to_be_bytes(), login.name.as_bytes()].concat();
-        let signature = hmac::sign(&self.token_keys(&login.signer)[0], &claim);
+        let signature = hmac::sign(&self.token_keys(&login.signer)[0].1, &claim);
         format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
     }
 
     /// The key that signs a user's tokens. During a rotation, a second key follows that is also accepted.
-    fn token_keys(&self, signer: &[u8]) -> Vec<hmac::Key> {
+    fn token_keys(&self, signer: &[u8]) -> Vec<(EntryName, hmac::Key)> {
         let key = |entry: &Entry| match entry {
-            Entry::Plain => hmac::Key::new(HMAC_SHA256, signer),
-            Entry::Key(key) => hmac::Key::new(HMAC_SHA256, &[signer, key.secret()].concat()),
+            Entry::Plain => (entry.name(), hmac::Key::new(HMAC_SHA256, signer)),
+            Entry::Key(key) => (entry.name(), hmac::Key::new(HMAC_SHA256, &[signer, key.secret()].concat())),
         };
         match &self.secret {
             Some(file) => file.current().keyring().entries().iter().map(key).collect(),
@@ -159,17 +184,26 @@ impl Logins {
         let end = u64::from_be_bytes(*end);
         let name = str::from_utf8(name).ok()?;
         let signer = users.users.get(name)?.secrets.signer;
-        self.token_keys(&signer).iter().find(|key| hmac::verify(key, &claim, &signature).is_ok())?;
+        let mut keys = self.token_keys(&signer).into_iter();
+        let (secret, _) = keys.find(|(_, key)| hmac::verify(key, &claim, &signature).is_ok())?;
         let expires = end >> 1;
         let slides = end & 1 == 1;
         if self.clock.now().as_secs() > expires {
             return None;
         }
-        let login = Login { name: name.into(), signer, has_password: false };
+        let signed_by = self.secret.clone().map(|file| (file, secret));
+        let token = Token { credentials: credentials.to_vec(), signed_by };
+        let login = Login { name: name.into(), signer, token: Some(Arc::new(token)) };
         if slides {
             self.remember(credentials, &login);
         }
         Some(login)
+    }
+
+    /// Whether a login came with a token that a new request could no longer use.
+    pub(super) fn has_expired(&self, login: &Login, users: &Users) -> bool {
+        let Some(token) = &login.token else { return false };
+        self.recall(&token.credentials, users).is_none() && self.check_token(&token.credentials, users).is_none()
     }
 
     /// Admits a login, from before it waits for anything until it is checked.
@@ -213,7 +247,7 @@ impl Logins {
         let login = secrets.filter(|_| is_right).map(|secrets| Login {
             name: name.into(),
             signer: secrets.signer,
-            has_password: true,
+            token: None,
         });
         if let Some(login) = &login {
             self.remember(credentials.as_bytes(), login);
@@ -288,7 +322,7 @@ mod tests {
         std::fs::write(&file, muster_secret::Secrets::generate(false).unwrap().to_text()).unwrap();
         let node = Logins::new(Some(SecretFile::open(file.path()).unwrap()), Arc::default());
         let secrets = Secrets::new(None);
-        let login = Login { name: "ann".into(), signer: secrets.signer, has_password: true };
+        let login = Login { name: "ann".into(), signer: secrets.signer, token: None };
         let users = Users::default().changed(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
         let accepts =
             |from: &Logins| node.check_token(from.token(&login, REMEMBERED, false).as_bytes(), &users).is_some();

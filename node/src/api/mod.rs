@@ -7,6 +7,7 @@ pub(crate) mod etcd;
 mod gate;
 mod guesses;
 pub(crate) mod http;
+mod limits;
 mod login;
 mod observer;
 mod security;

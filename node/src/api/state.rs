@@ -9,10 +9,10 @@ use muster_listener::{Outgoing, Tls};
 use tokio::sync::Semaphore;
 
 use super::activity::Recorder;
-use super::admission::Admission;
 use super::etcd::Etcd;
 use super::gate::Gate;
 use super::http::{Metrics, Surveys};
+use super::limits::LoadLimits;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
 use crate::memory;
 use crate::service::admin::Admin;
@@ -58,7 +58,7 @@ pub(crate) struct AppState {
     pub(super) etcd_limits: WriteLimits,
     pub(super) gate: Gate,
     pub(super) etcd: Etcd,
-    pub(super) admission: Admission,
+    pub(super) load: LoadLimits,
     pub(super) outgoing: Outgoing,
     /// Watches have a budget of their own, because their clients may leave events unread for minutes.
     pub(super) events: Outgoing,
@@ -105,7 +105,7 @@ impl AppState {
             etcd_limits,
             gate: Gate::new(keyspace, tls.clone()),
             etcd: Etcd::new(tls.is_some()),
-            admission: Admission::new(max_value_size),
+            load: LoadLimits::new(max_value_size),
             outgoing: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
             events: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
             metrics: Metrics::new(),

@@ -89,6 +89,11 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
     pub keys_file: Option<PathBuf>,
 
+    /// Start without --secret or --keys-file although the data directory was used with one of them. Any host that can
+    /// reach --peer can then copy all data. Off by default, so that a forgotten flag cannot open a secured cluster.
+    #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
+    pub allow_insecure: bool,
+
     /// TLS for clients.
     #[command(flatten)]
     pub tls: TlsFlags,
@@ -141,6 +146,12 @@ pub struct Flags {
     /// for one node. Without a registry, all nodes that --join names found the cluster together.
     #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = count::<NonZeroU32>)]
     pub bootstrap_expect: Option<NonZeroU32>,
+
+    /// Keep the cluster compatible with the previous release, so that an upgrade can be rolled back with all writes.
+    /// `muster finalize-upgrade` ends that, and enables the new features. Off by default: the cluster finalizes an
+    /// upgrade as soon as all nodes run the new release. See docs/operations/upgrade.md.
+    #[arg(long, env = "MUSTER_HOLD_VERSION")]
+    pub hold_version: bool,
 
     /// The interval between the leader's heartbeats, 50ms by default. While all members answer, the leader doubles it,
     /// but not beyond 250ms or a third of the election timeout.
@@ -219,17 +230,27 @@ pub enum NodeCommand {
     /// new cluster with the data of this disk. Other old disks cannot take part in it. Read
     /// docs/operations/recovery.md.
     Recover(Recover),
-    /// Makes the data directory of a new cluster's first node from a backup, or from a snapshot file of etcd
+    /// Fills an empty data directory from a backup, or from a snapshot file of etcd
     ///
-    /// The directory must be empty. Start this node on it, and the other nodes with empty directories. Read
-    /// docs/operations/backup.md.
-    Restore {
-        /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
-        file: PathBuf,
-        /// Leave out the ring, because it is too large for one node. `muster import --ring FILE` adds it later
-        #[arg(long)]
-        without_ring: bool,
-    },
+    /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
+    /// one new cluster with the data of the file. Read docs/operations/backup.md.
+    Restore(Restore),
+}
+
+/// What to restore, and how.
+#[derive(Args, Debug, Clone, Default)]
+pub struct Restore {
+    /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
+    pub file: PathBuf,
+
+    /// Leave out the ring, because it is too large for one node. `muster import --ring FILE` adds it later
+    #[arg(long)]
+    pub without_ring: bool,
+
+    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address and
+    /// --join
+    #[arg(long)]
+    pub isolated: bool,
 }
 
 /// How to recover.

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_cluster::world::spawn_blocking;
+use muster_secret::SecretFile;
 use parking_lot::Mutex;
 
 use super::discovery::Discovery;
 use super::identity::Identity;
+use super::restored::Restored;
 use crate::flags::Flags;
 
 /// The flags, the identity and the registries of this node. Cheap to clone.
@@ -16,6 +18,10 @@ pub struct Context {
     pub(crate) flags: Arc<Flags>,
     pub(crate) identity: Arc<Mutex<Identity>>,
     pub(crate) discovery: Option<Discovery>,
+    /// The file of `--secret`.
+    pub(crate) secret: Option<SecretFile>,
+    /// The restored data that was waiting for a bootstrap when this node started.
+    pub(crate) restored: Option<Restored>,
 }
 
 impl Context {

@@ -32,9 +32,6 @@ pub enum GossipError {
     /// The file with the keys cannot be used.
     #[error(transparent)]
     Keys(#[from] muster_cluster::runtime::ReadKeysError),
-    /// The file with the secret cannot be used.
-    #[error(transparent)]
-    Secret(#[from] muster_common::tls::FileError),
     /// The protocol refuses its options.
     #[error(transparent)]
     Protocol(#[from] muster_cluster::runtime::StartError),
@@ -81,6 +78,12 @@ impl Gossip {
             version: ClusterVersion::NEWEST,
             phase: if is_new { Phase::Joining } else { Phase::Serving },
             has_users: false,
+            holds_version: flags.hold_version,
+            backup: match &context.restored {
+                Some(restored) => Some(restored.backup),
+                // The other restored nodes must know this before the new cluster has applied its first entry.
+                None => context.with_identity(|identity| identity.restored_from()).await,
+            },
             founder_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };
@@ -95,7 +98,7 @@ impl Gossip {
             options.keys = file.read()?;
             options.key_store = Some(Box::new(file));
         }
-        let secret = flags.tls.open_secret()?;
+        let secret = context.secret.clone();
         if let Some(file) = &secret {
             options.keys = file.current().keyring().clone();
             options.key_store = Some(Box::new(secret::ReadOnly));

@@ -9,6 +9,7 @@ use muster_listener::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::model::backup::BackupId;
 use crate::storage::{KEEP_DATA_DIR, json_file};
 
 const FILE: &str = "identity.json";
@@ -43,6 +44,12 @@ struct Content {
     /// Its former data was set aside while its cluster continued. It joins that cluster, and never founds one.
     #[serde(default)]
     joins: bool,
+    /// Its data is a copy for inspection, so it must not contact the cluster that the data came from.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_isolated: bool,
+    /// The backup with which it has bootstrapped its cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restored_from: Option<BackupId>,
     /// It has never been ready.
     #[serde(default)]
     is_new: bool,
@@ -248,6 +255,26 @@ impl Identity {
     /// Whether it has to join a cluster, because its former data belonged to one.
     pub fn joins(&self) -> bool {
         self.content.joins
+    }
+
+    /// Whether the data comes from `muster restore --isolated`.
+    pub fn is_isolated(&self) -> bool {
+        self.content.is_isolated
+    }
+
+    /// Notes that this node must ignore its registries and seeds.
+    pub fn set_isolated(&mut self) -> Result<(), IdentityError> {
+        self.change(|content| content.is_isolated = true)
+    }
+
+    /// The backup with which this node has bootstrapped its cluster, if any.
+    pub fn restored_from(&self) -> Option<BackupId> {
+        self.content.restored_from
+    }
+
+    /// Notes that the data of a backup has become this node's data.
+    pub fn set_restored(&mut self, backup: BackupId, has_ring: bool) -> Result<(), IdentityError> {
+        self.change(|content| (content.restored_from, content.has_ring) = (Some(backup), has_ring))
     }
 
     /// Whether this node has never been ready.

@@ -5,6 +5,7 @@ pub mod context;
 pub mod discovery;
 pub mod gossip;
 pub mod identity;
+pub mod restored;
 pub mod roster;
 pub(crate) mod route;
 mod secret;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::ClusterVersion;
+use crate::model::backup::BackupId;
 
 /// The metadata of a node, which gossip carries.
 ///
@@ -40,6 +41,12 @@ pub struct Card {
     /// Whether its data requires a user for each request. Releases before 3.8 do not tell.
     #[serde(skip)]
     pub has_users: bool,
+    /// Whether it runs with `--hold-version`.
+    #[serde(skip)]
+    pub holds_version: bool,
+    /// The file that its cluster was restored from. Before it has a cluster, the file that it has restored itself.
+    #[serde(skip)]
+    pub backup: Option<BackupId>,
 }
 
 /// The place of a node in its life as a member. The leader plans the moves of the ring accordingly.
@@ -81,8 +88,19 @@ impl Card {
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
-        bytes.push(self.has_users.into());
+        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.backup)).unwrap_or_default());
         bytes.into()
+    }
+
+    /// The file that the node has restored, while it waits for the bootstrap.
+    pub fn waiting_backup(&self) -> Option<BackupId> {
+        self.backup.filter(|_| self.cluster_id.is_none())
+    }
+
+    /// Whether the node would join a cluster that was restored from this file (`None`: from no file). A restored node
+    /// joins only a cluster with the same data.
+    pub fn would_join(&self, restored_from: Option<BackupId>) -> bool {
+        self.waiting_backup().is_none_or(|own| Some(own) == restored_from)
     }
 
     /// Whether the node and `own` belong to different clusters.
@@ -130,8 +148,9 @@ impl Card {
         let (zone, bytes) = postcard::take_from_bytes(bytes).ok()?;
         let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
         let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let has_users = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { founder_vote, zone, version, phase, has_users, ..self })
+        let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
+        let (holds_version, backup) = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self { founder_vote, zone, version, phase, has_users, holds_version, backup, ..self })
     }
 }
 
@@ -222,6 +241,8 @@ mod tests {
     #[test]
     fn a_card_survives_its_encoding_and_fields_of_the_future() {
         let card = Card {
+            backup: None,
+            holds_version: false,
             name: "n1".into(),
             http: "10.0.0.1:8050".into(),
             cluster_id: Some(Uuid::from_u128(7)),
@@ -263,6 +284,8 @@ mod tests {
     #[test]
     fn the_longest_card_fits_into_the_metadata() {
         let card = Card {
+            backup: None,
+            holds_version: false,
             name: "n".repeat(64),
             http: "h".repeat(300),
             cluster_id: Some(Uuid::from_u128(7)),

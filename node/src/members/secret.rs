@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::{Cluster, KeyStore};
-use muster_cluster::world;
 use muster_secret::SecretFile;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,8 +22,7 @@ impl KeyStore for ReadOnly {
 pub(super) async fn follow(file: SecretFile, gossip: Cluster) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let file = file.clone();
-        let Ok(secrets) = world::spawn_blocking(move || file.current()).await else { return };
+        let secrets = file.current();
         if gossip.keys() != *secrets.keyring() {
             gossip.replace_keys(secrets.keyring());
         }

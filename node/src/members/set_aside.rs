@@ -77,7 +77,7 @@ fn sync(dir: &Path) -> io::Result<()> {
 }
 
 /// Fuzzing: with any bytes as the note, all data stays in the data dir.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn take_any(dir: &Path, note: &[u8]) {
     let data = dir.join("data");
     let outside = dir.join("outside");

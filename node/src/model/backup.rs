@@ -27,3 +27,7 @@ pub enum Item {
     /// A key. `None` deletes it, which only the history in a snapshot of etcd does.
     Key(Bytes, Option<Versioned>),
 }
+
+/// Identifies the content of a backup or an etcd snapshot: the first eight bytes of its checksum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupId(pub u64);

@@ -6,6 +6,8 @@ use std::time::Duration;
 use muster_api::quantity::{Size, Span};
 use uuid::Uuid;
 
+use super::backup::BackupId;
+
 /// The wanted number of voters.
 pub const VOTERS: &str = "voters";
 /// The number of voters below which absent voters keep their votes.
@@ -18,6 +20,10 @@ pub const HISTORY_KEEP: &str = "history_keep";
 pub const HISTORY_SIZE: &str = "history_size";
 /// The stamp until which neither of these two limits applies.
 pub const RETENTION_PAUSED: &str = "retention_paused";
+/// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
+pub const CREATED: &str = "created";
+/// The [`BackupId`] of the file that the cluster was restored from.
+pub const RESTORED_FROM: &str = "restored_from";
 /// Precedes the id of a node that was removed.
 const REMOVED: &str = "removed/";
 /// Precedes the id of a cluster that this one replaced, in a recovery from one disk.
@@ -78,6 +84,16 @@ pub fn parse_replace_after(text: &str) -> Result<Span, String> {
         ));
     }
     Ok(span)
+}
+
+/// When the cluster was bootstrapped, since 1970.
+pub fn created(configuration: &BTreeMap<String, String>) -> Option<Duration> {
+    configuration.get(CREATED)?.parse().ok().map(Duration::from_secs)
+}
+
+/// The file that the cluster was restored from, if any.
+pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<BackupId> {
+    configuration.get(RESTORED_FROM)?.parse().ok().map(BackupId)
 }
 
 /// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.

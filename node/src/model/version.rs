@@ -11,6 +11,7 @@
 //!
 //! - The version is replicated, and never falls.
 //! - Each node publishes the newest version that it knows. The leader raises the version once all nodes know it.
+//! - While a node has `--hold-version`, the leader stops at [`ClusterVersion::PREVIOUS`], and an operator finalizes the upgrade.
 //! - The log has the writes of a version only after the command that raises it.
 //! - From then on, older releases refuse the data dirs.
 //! - A node refuses every peer that does not know [`ClusterVersion::OLDEST`].
@@ -38,6 +39,8 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self::V3_4;
     /// The newest version that this release knows.
     pub const NEWEST: Self = Self::V4_0;
+    /// The newest version that the previous release knows. `--hold-version` keeps the cluster there.
+    pub const PREVIOUS: Self = Self::V3_8;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

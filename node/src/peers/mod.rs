@@ -35,7 +35,7 @@ use uuid::Uuid;
 /// How long the dialling node waits for the answer to its hello. A live peer takes one round trip.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kind of a connection that is closed as soon as the peer has told its id.
+/// The kind of a connection that is closed after the greeting.
 const NO_PROTOCOL: u8 = 255;
 
 /// Why there is no connection to a peer. Nothing of what was to be sent has been sent.
@@ -92,9 +92,15 @@ impl Peers {
         Self { gossip, cluster_id, why_refused, reach: Arc::default() }
     }
 
-    /// The id of the node that answers at this address, which may be this node itself.
-    pub(crate) async fn id_at(&self, address: SocketAddr) -> Option<Uuid> {
-        self.gossip.open_stream(address, NO_PROTOCOL).await.ok().map(|stream| stream.peer())
+    /// Asks the node at an address for its id, and for its cluster if it has one. Gossip need not know that node.
+    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, Option<Uuid>)> {
+        let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
+        let hello = Hello { cluster_id: None };
+        let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await;
+        match welcome {
+            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => Some((stream.peer(), Some(cluster))),
+            _ => Some((stream.peer(), None)),
+        }
     }
 
     /// Opens a connection of this kind, and returns it once the peer has welcomed this node.

@@ -22,7 +22,7 @@ mod death;
 mod engine;
 mod eviction;
 mod full_disks;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub(crate) mod health;
 mod held;

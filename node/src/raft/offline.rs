@@ -59,12 +59,10 @@ pub struct Continuation {
     pub name: String,
     /// The first entry.
     pub at: Position,
-    /// The cluster that is left behind, if it was one of Muster.
-    pub replaced: Option<Uuid>,
     /// The number of revisions that stay unused.
     pub skipped: u64,
-    /// The note about the old cluster, for people. It begins with the time.
-    pub note: String,
+    /// The entries to add to the replicated configuration, such as the note about the replaced cluster.
+    pub settings: Vec<(String, String)>,
 }
 
 /// Reads the disk of a stopped node.
@@ -148,9 +146,8 @@ pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
     let node = Node { name: how.name.clone() };
     let voters = vec![BTreeSet::from([NodeId(how.node)])];
     let membership = Membership::new(voters, BTreeMap::from([(NodeId(how.node), node)])).map_err(io::Error::other)?;
-    let noted =
-        how.replaced.map(|old| ClusterOperation::Configure { name: settings::replaced(old), value: how.note.clone() });
-    let writes = noted.into_iter().chain([ClusterOperation::SkipRevisions { count: how.skipped }]).map(Write::from);
+    let configure = how.settings.iter().cloned().map(|(name, value)| ClusterOperation::Configure { name, value });
+    let writes = configure.chain([ClusterOperation::SkipRevisions { count: how.skipped }]).map(Write::from);
     // A stamp of 0 counts as the one before, because stamps only grow.
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();

@@ -322,7 +322,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// For the fuzzer: reads any bytes as the messages of a snapshot.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn take_any(bytes: &[u8]) {
     use futures_util::FutureExt;
     let mut reader = FrameReader::new(bytes);
@@ -334,7 +334,7 @@ pub(super) fn take_any(bytes: &[u8]) {
 }
 
 /// For the fuzzer: one such message.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn a_message() -> impl Serialize {
     Message::Frame(Bytes::from_static(b"rows"))
 }

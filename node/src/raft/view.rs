@@ -427,7 +427,7 @@ impl ClusterView {
 
     /// Whether the cluster has a version. If all nodes know that version, this waits for the leader to raise it.
     pub(crate) async fn reaches(&self, version: ClusterVersion, deadline: Instant) -> bool {
-        if self.version() < version && self.all_know(version) {
+        if self.version() < version && version <= self.target_version() && self.all_know(version) {
             let mut configuration = self.configuration();
             let raised = configuration.wait_for(|now| ClusterVersion::of(now) >= version);
             let _: Result<_, _> = timeout_at(deadline, raised).await;
@@ -449,11 +449,23 @@ impl ClusterView {
     /// Whether all replicas and all nodes that wait to join know a cluster version.
     pub(crate) fn all_know(&self, version: ClusterVersion) -> bool {
         let roster = self.roster();
+        let knows = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.version >= version);
+        self.current_and_joining_nodes().iter().all(|id| *id == self.me || knows(id))
+    }
+
+    /// The version to which the leader raises the cluster by itself, once all nodes know it.
+    pub(crate) fn target_version(&self) -> ClusterVersion {
+        let roster = self.roster();
+        let holds = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.holds_version);
+        let is_held = self.current_and_joining_nodes().iter().any(holds);
+        if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
+    }
+
+    fn current_and_joining_nodes(&self) -> BTreeSet<Uuid> {
+        let roster = self.roster();
         let is_joining = |entry: &RosterEntry| entry.state.is_live() && entry.card.cluster_id.is_none();
         let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
-        let all: BTreeSet<Uuid> = self.voters().into_iter().chain(self.learners()).chain(joining).collect();
-        let knows = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.version >= version);
-        all.iter().all(|id| *id == self.me || knows(id))
+        self.voters().into_iter().chain(self.learners()).chain(joining).collect()
     }
 
     /// Why a write was refused for want of disk space, for people.

@@ -4,24 +4,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{Stream, stream};
 use muster_api::cluster::{Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status};
 use muster_api::health::MemberHealth;
 use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
-use muster_cluster::{swim, world};
+use muster_cluster::swim;
 use muster_ring_core::plan::{self, Needed};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::flags::Flags;
 use crate::members::discovery::Picture;
 use crate::members::roster::Roster;
-use crate::model::{Author, ClusterVersion, ReadError, Rejection, WriteError, settings};
+use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
-use crate::service::backup;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
@@ -34,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Reads and changes the cluster, as this node knows it.
 #[derive(Debug)]
 pub(crate) struct Admin {
-    pub(crate) name: String,
+    pub(crate) flags: Arc<Flags>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
     pub(crate) inspector: Arc<Inspector>,
@@ -129,7 +127,9 @@ impl Admin {
         });
         let mut members: Vec<Member> = members.chain(forgotten).collect();
         members.sort_by_key(|member| member.id);
-        Members { cluster_id: own, local: self.view.me(), leader, members }
+        let foreign = roster.members.values().filter(|entry| entry.state.is_live() && entry.card.is_of_another(own));
+        let foreign = foreign.map(|entry| entry.card.http.clone()).collect();
+        Members { cluster_id: own, local: self.view.me(), leader, members, foreign }
     }
 
     /// Gossip's set of members: an LWW element set.
@@ -173,6 +173,7 @@ impl Admin {
         let matched = self.view.matched();
         let snapshots = self.replication.snapshots();
         let forgotten = self.view.forgotten();
+        let created = settings::created(&self.view.configuration().borrow());
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
                 (raft.role == Some(EngineRole::Leader)).then_some(raft.last_log_index)
@@ -193,9 +194,12 @@ impl Admin {
         };
         Status {
             id: self.view.me(),
-            name: self.name.clone(),
+            name: self.flags.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.view.cluster_id(),
+            cluster_age_ms: created.map(|created| milliseconds(self.view.clock.now().saturating_sub(created))),
+            cluster_version: Some(self.view.version().0),
+            holds_upgrade: self.flags.hold_version && self.view.version() < ClusterVersion::NEWEST,
             role: raft.role.map(|role| match role {
                 EngineRole::Leader => Role::Leader,
                 EngineRole::Voter => Role::Voter,
@@ -346,43 +350,23 @@ impl Admin {
             )));
         }
         if !self.view.reaches(ClusterVersion::V4_0, deadline).await {
-            let why = "min-voters needs release 4.0 on all nodes; finish the upgrade first";
+            let why = "min-voters needs release 4.0; upgrade all nodes, and run `muster finalize-upgrade` first";
             return Err(AdminError::Conflict(why.to_owned()));
         }
         Ok(())
     }
 
-    /// Begins a backup that includes every earlier write. Returns its revision and its bytes.
-    pub(crate) async fn backup(
-        &self,
-        with_ring: bool,
-        timeout: Duration,
-    ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
-        let turn = self.backups.clone().try_acquire_owned();
-        let turn =
-            turn.map_err(|_| ReadError::NotReady("this node is making two backups already; retry later".to_owned()))?;
-        let deadline = Instant::now() + timeout;
-        self.keyspace.wait_for_history(deadline).await?;
-        self.keyspace.linearize(deadline).await?;
-        let ring = if with_ring { Some(self.ring.scan().await.map_err(backup::ring_error)?) } else { None };
-        let state = self.storage.state().clone();
-        let reader = world::spawn_blocking(move || state.reader()).await;
-        let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
-        let revision = reader.revision();
-        let cluster = self.view.cluster_id();
-        let now = self.view.clock.now();
-        // One piece waits, so the node reads as fast as the client does.
-        let (pieces, mut written) = mpsc::channel(1);
-        tokio::spawn(async move {
-            let _turn = turn;
-            if let Err(error) = backup::write(reader, ring, cluster, now, pieces.clone()).await
-                && !pieces.is_closed()
-            {
-                log::warn!("a backup has failed: {error}");
-                let _: Result<_, _> = pieces.send(Err(error)).await;
-            }
-        });
-        Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
+    /// Ends a held upgrade: raises the cluster version, after which the previous release refuses the data.
+    pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
+        self.keyspace.linearize(Instant::now() + timeout).await.map_err(WriteError::from)?;
+        if self.view.version() >= ClusterVersion::NEWEST {
+            return Ok(());
+        }
+        if !self.view.all_know(ClusterVersion::NEWEST) {
+            let why = "not all members run this release; upgrade or remove the others first. Nothing was changed";
+            return Err(AdminError::Conflict(why.to_owned()));
+        }
+        Ok(self.keyspace.finalize_upgrade(author, timeout).await?)
     }
 
     /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.

@@ -8,6 +8,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summary, read_frame};
 use muster_cluster::world;
 use muster_common::checksum::BLOCK;
@@ -17,18 +18,26 @@ use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::model::ReadError;
 use crate::model::backup::Item;
+use crate::service::admin::Admin;
 use crate::service::ring::{RingError, RingScan};
 use crate::storage::state::Reader;
 
 /// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
 const PIECE: usize = 256 << 10;
+/// After this time without a whole piece, the node sends what it has, because clients give up on a silent stream.
+const KEEPALIVE: Duration = Duration::from_secs(1);
+/// A backup that may be stale waits this long for a quorum, which is enough for an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client may stop reading a backup. An upload or a compressor behind it can pause for minutes.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(15 * 60);
 
 /// Where the pieces of a backup go.
-pub(crate) type Pieces = mpsc::Sender<Result<Bytes, ReadError>>;
+type Pieces = mpsc::Sender<Result<Bytes, ReadError>>;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,40 +49,89 @@ pub(crate) struct BackupHeader {
     pub(crate) made: u64,
 }
 
+/// What a backup must contain.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BackupOptions {
+    pub(crate) with_ring: bool,
+    /// Without a quorum, save what can be reached and mark the backup as stale, instead of failing.
+    pub(crate) allow_stale: bool,
+}
+
 /// A backup under way.
 struct BackupWriter {
     pending: Vec<u8>,
+    /// The checksum and the length of the bytes before the pending ones.
     sum: Context,
+    length: usize,
     summary: Summary,
     pieces: Pieces,
 }
 
-/// Writes a backup. Without `ring`, the backup says that it lacks the ring. Fails with [`ReadError::Interrupted`] if the
-/// client has gone.
-pub(crate) async fn write(
-    reader: Reader,
-    ring: Option<RingScan>,
-    cluster: Option<Uuid>,
-    now: Duration,
-    pieces: Pieces,
-) -> Result<(), ReadError> {
-    let revision = reader.revision();
-    let made = now.as_secs();
+impl Admin {
+    /// Begins a backup, and returns its revision and its bytes. It includes every earlier write unless it is marked as stale.
+    pub(crate) async fn backup(
+        &self,
+        BackupOptions { with_ring, allow_stale }: BackupOptions,
+        timeout: Duration,
+    ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
+        let Ok(permit) = self.backups.clone().try_acquire_owned() else {
+            return Err(ReadError::NotReady("this node is making two backups already; retry later".to_owned()));
+        };
+        self.keyspace.wait_for_history(Instant::now() + timeout).await?;
+        let wait = if allow_stale { QUORUM_TIMEOUT.min(timeout / 2) } else { timeout };
+        let stale = match self.keyspace.linearize(Instant::now() + wait).await {
+            Ok(()) => false,
+            Err(_) if allow_stale => self.keyspace.has_data().map(|()| true)?,
+            Err(error) => return Err(error),
+        };
+        let ring = if with_ring { Some(self.ring.scan(allow_stale).await.map_err(ring_error)?) } else { None };
+        let state = self.storage.state().clone();
+        let reader = world::spawn_blocking(move || state.reader()).await;
+        let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
+        let revision = reader.revision();
+        let summary = Summary {
+            cluster: self.view.cluster_id(),
+            made: self.view.clock.now().as_secs(),
+            revision,
+            stale,
+            secured: !self.gossip.keys().is_open(),
+            ..Summary::default()
+        };
+        // One piece waits, so the node reads as fast as the client does.
+        let (pieces, mut written) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let _permit = permit;
+            if let Err(error) = write(reader, ring, summary, pieces.clone()).await
+                && !pieces.is_closed()
+            {
+                log::warn!("a backup has failed: {error}");
+                let _: Result<_, _> = pieces.send(Err(error)).await;
+            }
+        });
+        Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
+    }
+}
+
+/// Writes a backup, and adds the counts to its `summary`. Without `ring`, the backup says that it lacks the ring. Fails
+/// with [`ReadError::Interrupted`] if the client has gone.
+async fn write(reader: Reader, ring: Option<RingScan>, summary: Summary, pieces: Pieces) -> Result<(), ReadError> {
+    let Summary { cluster, revision, made, .. } = summary;
     let mut pending = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
     append(&BackupHeader { cluster, revision, made }, &mut pending)?;
-    let summary = Summary { cluster, made, revision, ..Summary::default() };
-    let mut writer = BackupWriter { pending, sum: Context::new(&SHA256), summary, pieces };
+    let mut writer = BackupWriter { pending, sum: Context::new(&SHA256), length: 0, summary, pieces };
     let with_kv = world::spawn_blocking(move || writer.add_kv(&reader).map(|()| writer));
     let mut writer = with_kv.await.map_err(|error| ReadError::Storage(error.to_string()))??;
     if let Some(scan) = ring {
-        writer.summary.ring_keys = Some(writer.add_ring(scan).await?);
+        writer.add_ring(scan).await?;
     }
     writer.finish().await
 }
 
 /// The error of a backup whose ring cannot be read.
-pub(crate) fn ring_error(error: RingError) -> ReadError {
-    ReadError::NotReady(format!("the backup would lack keys of the ring: {error}; `--without-ring` saves only /kv"))
+fn ring_error(error: RingError) -> ReadError {
+    ReadError::NotReady(format!(
+        "the backup would lack keys of the ring: {error}; `--stale` saves what can be reached, and `--without-ring` only /kv"
+    ))
 }
 
 impl BackupWriter {
@@ -95,37 +153,44 @@ impl BackupWriter {
             Item::Setting(..) | Item::End => {}
         }
         append(item, &mut self.pending)?;
-        for piece in self.take_whole_pieces() {
+        for piece in self.take_pieces(PIECE) {
             self.pieces.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
         }
         Ok(())
     }
 
-    /// Returns the number of keys.
-    async fn add_ring(&mut self, mut scan: RingScan) -> Result<u64, ReadError> {
+    async fn add_ring(&mut self, mut scan: RingScan) -> Result<(), ReadError> {
         let mut keys = 0;
+        let mut last_sent = Instant::now();
         while let Some(page) = scan.next_page().await.map_err(ring_error)? {
             for record in page.into_iter().filter_map(|(key, record)| ring_record(key, record)) {
                 append(&Some(record), &mut self.pending)?;
                 keys += 1;
             }
-            for piece in self.take_whole_pieces() {
+            let min_piece = if last_sent.elapsed() >= KEEPALIVE { 1 } else { PIECE };
+            for piece in self.take_pieces(min_piece) {
                 self.pieces.send(Ok(piece)).await.map_err(|_| ReadError::Interrupted)?;
+                last_sent = Instant::now();
             }
         }
-        Ok(keys)
+        self.summary.ring_keys = Some(keys);
+        self.summary.stale |= scan.is_stale();
+        self.summary.missing_slots = scan.missing_slots();
+        Ok(())
     }
 
-    fn take_whole_pieces(&mut self) -> Vec<Bytes> {
-        let whole = self.pending.drain(..self.pending.len() / PIECE * PIECE);
-        self.sum.update(whole.as_slice());
-        whole.as_slice().chunks(PIECE).map(Bytes::copy_from_slice).collect()
+    /// Takes as many pending bytes as are a multiple of `unit`.
+    fn take_pieces(&mut self, unit: usize) -> Vec<Bytes> {
+        let taken = self.pending.drain(..self.pending.len() / unit * unit);
+        self.sum.update(taken.as_slice());
+        self.length += taken.len();
+        taken.as_slice().chunks(PIECE).map(Bytes::copy_from_slice).collect()
     }
 
     async fn finish(self) -> Result<(), ReadError> {
-        let Self { mut pending, mut sum, summary, pieces } = self;
+        let Self { mut pending, mut sum, length, summary, pieces } = self;
         append(&None::<RingRecord>, &mut pending)?;
-        pending.resize(pending.len().next_multiple_of(BLOCK), 0);
+        pending.resize((length + pending.len()).next_multiple_of(BLOCK) - length, 0);
         pending.extend(format!("{:BLOCK$}", serde_json::json!(summary).to_string()).bytes());
         sum.update(&pending);
         pending.extend_from_slice(sum.finish().as_ref());

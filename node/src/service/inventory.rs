@@ -59,7 +59,7 @@ impl UsageCounter {
         if keys.is_empty() {
             return Ok(self.finish());
         }
-        let mut scan = ring.scan().await?;
+        let mut scan = ring.scan(false).await?;
         while let Some(page) = scan.next_page().await? {
             for (key, mut record) in page {
                 record.expire(ring.now());

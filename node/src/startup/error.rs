@@ -77,6 +77,14 @@ pub enum StartError {
     /// A restore was interrupted.
     #[error("{0} holds a part of a backup, because a restore was interrupted; run the same restore again")]
     Restoring(PathBuf),
+    /// The restored data cannot be read or moved into place.
+    #[error("cannot use the restored data in {dir}: {cause}")]
+    Restored {
+        /// The data directory.
+        dir: PathBuf,
+        /// The error.
+        cause: io::Error,
+    },
     /// The data of a node that was replaced cannot be moved.
     #[error(
         "the old data in {dir} cannot be set aside ({cause}); {}, then start the node again",
@@ -110,7 +118,6 @@ impl From<GossipError> for StartError {
         match error {
             GossipError::Advertise(why) => Self::Flag(why),
             GossipError::Socket(cause) => Self::System(cause),
-            GossipError::Secret(error) => error.into(),
             GossipError::Keys(cause) => Self::Keys(cause),
             GossipError::Protocol(cause) => Self::Gossip(cause),
         }

@@ -24,7 +24,7 @@ use muster_client::http::Credentials;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::runtime::KeyFile;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_listener::{IoCause, Site, warn_unless_private};
+use muster_listener::{IoCause, Site, Tls, warn_unless_private};
 use muster_secret::SecretFile;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -34,6 +34,7 @@ use crate::api::http::server::{self, Bound};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
+use crate::members::restored::Restored;
 use crate::members::set_aside;
 use crate::memory;
 use crate::peers::port;
@@ -55,7 +56,7 @@ fn engine_threads() -> usize {
 }
 
 /// Runs until SIGTERM or SIGINT.
-pub fn run(flags: Flags) -> Result<(), StartError> {
+pub fn run(mut flags: Flags) -> Result<(), StartError> {
     warn_about_etcd_variables();
     log_memory_limit(&flags);
     check_for_etcd_data(&flags.data_dir)?;
@@ -63,7 +64,7 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
     if let Some(token) = &flags.registry_token {
         warn_unless_private("--registry-token", token);
     }
-    if restore::is_unfinished(&flags.data_dir) {
+    if Restored::is_unfinished(&flags.data_dir) {
         return Err(StartError::Restoring(flags.data_dir));
     }
     if set_aside::is_unfinished(&flags.data_dir) {
@@ -72,9 +73,16 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
     if recovery::is_unfinished(&flags.data_dir) {
         recovery::finish_before_start(&flags.data_dir)?;
     }
-    if flags.leave_on_stop && Identity::exists(&flags.data_dir) && Identity::open(&flags.data_dir, false)?.has_left() {
-        info!("this node has left its cluster, so it joins again as a new node");
-        set_aside(&flags, set_aside::set_aside)?;
+    if Identity::exists(&flags.data_dir) {
+        let identity = Identity::open(&flags.data_dir, false)?;
+        if flags.leave_on_stop && identity.has_left() {
+            info!("this node has left its cluster, so it joins again as a new node");
+            set_aside(&flags, set_aside::set_aside)?;
+        }
+        if identity.is_isolated() {
+            info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
+            flags = Flags { registry_address: Vec::new(), join: Vec::new(), ..flags };
+        }
     }
     loop {
         muster_listener::can_open(1)?;
@@ -86,6 +94,8 @@ pub fn run(flags: Flags) -> Result<(), StartError> {
             End::Stopped => return Ok(()),
             // The next run reports that.
             End::Left => {}
+            // The next run moves the data into place.
+            End::Restored => {}
             End::RolledBack => set_aside(&flags, set_aside::set_aside)?,
             End::Reopen => info!("the disk has space again: the node opens its data dir again"),
         }
@@ -139,7 +149,6 @@ fn set_aside(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), Star
 async fn serve(flags: &Flags) -> Result<End, StartError> {
     // This comes first, because a program that reads `ready` may send a signal at once.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    let keys = keys(flags)?;
     let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(refused(address, "--metrics-http"));
     let site = Site {
         allowed_origins: flags.allowed_origins.clone(),
@@ -149,8 +158,12 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         tls: flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?,
         ..Site::default()
     };
+    let secret = site.tls.as_ref().and_then(Tls::secret).cloned();
+    let keys = keys(flags, secret.as_ref())?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
+    let is_secured = secret.is_some() || flags.keys_file.is_some();
+    muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?;
     let (http, peer) = bind(flags, &data.identity).await?;
     if data.identity.has_left() {
         drop(peer);
@@ -160,9 +173,9 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
     let peer_at = peer.1.local_addr()?;
     data.identity.keep_ports(http_at.port(), peer_at.port())?;
     let storage = data.storage.clone();
-    let discovery = discover(flags, &data, http_at, peer_at)?;
+    let discovery = discover(flags, &data, secret.clone(), http_at, peer_at)?;
     let started = tokio::select! {
-        started = Parts::start(flags, data, peer, http_at, discovery.clone()) => started,
+        started = Parts::start(flags, data, peer, http_at, discovery.clone(), secret) => started,
         _ = asked_to_stop(&mut stop) => return Ok(End::Stopped),
     };
     let parts = match started {
@@ -197,7 +210,8 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
             "peers without a key are still let in at {peer_at}, until `plain` is removed from the ring (muster keys)"
         );
     }
-    info!("ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}", flags.name);
+    let state = if replication.view.cluster_id().is_some() { "" } else { " (but it has not joined a cluster yet)" };
+    info!("ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}{state}", flags.name);
 
     let mut was_asked = false;
     let asked = async {
@@ -230,7 +244,12 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         if let Some(discovery) = &discovery {
             if matches!(end, Ok(End::Left)) { discovery.leave().await } else { discovery.stop().await }
         }
-        let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
+        // The others would take a goodbye for the loss of the node that they have chosen to bootstrap.
+        if matches!(end, Ok(End::Restored)) {
+            parts.gossip.stop().await;
+        } else {
+            let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
+        }
         replication.shutdown().await;
     };
     tokio::select! {
@@ -241,8 +260,8 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
 }
 
 /// The keys of `--secret` or `--keys-file`.
-fn keys(flags: &Flags) -> Result<Keyring, StartError> {
-    if let Some(secret) = flags.tls.open_secret()? {
+fn keys(flags: &Flags, secret: Option<&SecretFile>) -> Result<Keyring, StartError> {
+    if let Some(secret) = secret {
         return Ok(secret.current().keyring().clone());
     }
     let Some(path) = &flags.keys_file else { return Ok(Keyring::default()) };
@@ -275,6 +294,7 @@ fn refused(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> Sta
 fn discover(
     flags: &Flags,
     data: &Data,
+    secret: Option<SecretFile>,
     http_at: SocketAddr,
     peer_at: SocketAddr,
 ) -> Result<Option<Discovery>, StartError> {
@@ -285,7 +305,7 @@ fn discover(
     let credentials = Credentials {
         ca: flags.registry_ca.clone(),
         identity: flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()).filter(|_| flags.tls.secret.is_none()),
-        issuer: flags.tls.open_secret()?.map(SecretFile::into_issuer),
+        issuer: secret.map(SecretFile::into_issuer),
         login: None,
         registry_token: flags.registry_token.clone(),
     };

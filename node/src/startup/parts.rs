@@ -8,6 +8,7 @@ use std::sync::Arc;
 use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, StampFile, StampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_secret::SecretFile;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
@@ -17,6 +18,7 @@ use crate::members::context::Context;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::{Gossip, STAMP_FILE};
 use crate::members::identity::Identity;
+use crate::members::restored::Restored;
 use crate::members::roster::Card;
 use crate::model::settings;
 use crate::peers::Peers;
@@ -45,6 +47,8 @@ pub enum End {
     RolledBack,
     /// The state engine found no space, and there is space again. The data dir has to be opened again.
     Reopen,
+    /// This node bootstraps the cluster with its restored data, which the next start moves into place.
+    Restored,
 }
 
 /// An open data dir.
@@ -54,6 +58,8 @@ pub struct Data {
     pub identity: Identity,
     /// Its log and its state.
     pub storage: Arc<Storage>,
+    /// Restored data that waits for the bootstrap.
+    restored: Option<Restored>,
 }
 
 impl Data {
@@ -62,6 +68,8 @@ impl Data {
     /// # Errors
     /// When it cannot be used or belongs to another cluster, or when the node could never find a cluster.
     pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
+        let restored = Restored::resume(&flags.data_dir, options)
+            .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
         let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
         storage.purge_if_full();
         let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
@@ -91,7 +99,7 @@ impl Data {
             )));
         }
         identity.keep_cluster(&flags.cluster)?;
-        Ok(Self { identity, storage })
+        Ok(Self { identity, storage, restored })
     }
 
     /// The registration of this node.
@@ -104,7 +112,11 @@ impl Data {
             cluster_id: self.storage.cluster_id(),
             advertise: flags.advertise.clone(),
             bootstrap_expect: flags.bootstrap_expect.map_or(1, NonZeroU32::get),
-            replaces: settings::all_replaced(&self.storage.state().configuration().borrow()),
+            replaces: match &self.restored {
+                Some(restored) => restored.predecessors.clone(),
+                None => settings::all_replaced(&self.storage.state().configuration().borrow()),
+            },
+            restored: self.restored.is_some(),
         }
     }
 }
@@ -140,8 +152,9 @@ impl Parts {
         sockets: (UdpSocket, TcpListener),
         http_at: SocketAddr,
         discovery: Option<Discovery>,
+        secret: Option<SecretFile>,
     ) -> Result<Self, StartError> {
-        let Data { identity, storage } = data;
+        let Data { identity, storage, restored } = data;
         let options = raft::Options {
             id: identity.id(),
             name: flags.name.clone(),
@@ -153,7 +166,8 @@ impl Parts {
             // Read now, because gossip writes a new one.
             stamp: last_stamp(&flags.data_dir)?,
         };
-        let context = Context { flags: Arc::new(flags.clone()), identity: Arc::new(Mutex::new(identity)), discovery };
+        let identity = Arc::new(Mutex::new(identity));
+        let context = Context { flags: Arc::new(flags.clone()), identity, discovery, secret, restored };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
         let why_refused = |metadata: &[u8]| Card::decode(metadata)?.outdated_warning();
         let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id(), why_refused);
@@ -169,7 +183,7 @@ impl Parts {
         let inspector = Arc::new(Inspector::new(&replication));
         let admin = Admin {
             inspector: inspector.clone(),
-            name: flags.name.clone(),
+            flags: context.flags.clone(),
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             lifecycle: lifecycle.clone(),
@@ -222,6 +236,15 @@ impl Parts {
         self.joining.storage.simulate_full_disk(is_full);
     }
 
+    /// Returns a backup of `/kv`, without HTTP.
+    #[cfg(simulated)]
+    pub async fn simulate_backup(&self) -> Result<Vec<u8>, crate::model::ReadError> {
+        use futures_util::TryStreamExt;
+        let options = crate::service::backup::BackupOptions { with_ring: false, allow_stale: false };
+        let (_, pieces) = self.admin.backup(options, std::time::Duration::from_secs(5)).await?;
+        pieces.map_ok(Vec::from).try_concat().await
+    }
+
     /// Drops this node's `/kv` state, as if a snapshot needed the room.
     #[cfg(simulated)]
     pub fn simulate_dropped_state(&self) -> Result<(), String> {
@@ -262,7 +285,7 @@ impl Parts {
             std::future::pending().await
         };
         tokio::select! {
-            error = self.joining.run() => Err(error),
+            joined = self.joining.run() => joined.map(|()| End::Restored),
             never = taking_over => never,
             never = self.joining.storage.run_corruption_rechecks() => match never {},
             Ok(()) = until(|now| now.removed) => self.note_left().await,
@@ -313,7 +336,7 @@ mod tests {
         let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
         let data = Data::open(&flags, &options).unwrap();
         let sockets = port::bind(flags.peer).await.unwrap();
-        Parts::start(&flags, data, sockets, flags.http.address, None).await.unwrap()
+        Parts::start(&flags, data, sockets, flags.http.address, None, None).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -39,7 +39,7 @@ pub mod ring;
 pub mod snapshot;
 pub mod state;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
@@ -474,6 +474,11 @@ fn low_priority() {
     // On other systems, this call would slow down the whole process.
     #[cfg(target_os = "linux")]
     let _: Result<_, _> = rustix::process::nice(10);
+}
+
+/// Reads which cluster a data directory belongs to, without opening it.
+pub(crate) fn cluster_id_in(dir: &Path) -> Result<Option<Uuid>, OpenError> {
+    Ok(read_format(dir)?.and_then(|format| format.cluster_id))
 }
 
 /// Locks a data dir until the file is dropped.

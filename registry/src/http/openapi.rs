@@ -1,5 +1,7 @@
 //! `/openapi.json`. A test generates the file from the handlers, so a build of the registry needs no generator.
 
+use std::sync::LazyLock;
+
 use actix_web::{HttpResponse, web};
 
 use super::NoQuery;
@@ -12,8 +14,9 @@ const DESCRIPTION: &str = include_str!("../../openapi.json");
     responses((status = 200, body = Object, description = "OpenAPI 3.1.")),
 ))]
 pub(super) async fn get(_: web::Query<NoQuery>) -> HttpResponse {
-    let text = DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1);
-    HttpResponse::Ok().content_type("application/json").body(text)
+    static TEXT: LazyLock<String> =
+        LazyLock::new(|| DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1));
+    HttpResponse::Ok().content_type("application/json").body(TEXT.as_str())
 }
 
 #[cfg(test)]

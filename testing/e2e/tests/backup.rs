@@ -148,6 +148,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
     let data = cluster.nodes[0].dir().display().to_string();
     muster(&["restore", &file, "--data-dir", &data]).await.exits(0);
     cluster.nodes[0].start().await;
+    muster(&["-e", &cluster.endpoint(0), "-u", "root:secret", "wait", "leader"]).await.exits(0);
     let url = cluster.endpoint(0);
     assert!(everything(&log_in(&url, "root").await, 0).await == expected);
     assert_eq!(range(&log_in(&url, "ann").await, prefix("k/")).await.count, 199);
@@ -194,6 +195,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
     fs::create_dir(format!("{new}/member")).unwrap();
     cluster.nodes[0].start().await;
     assert!(cluster.nodes[0].process.has_logged("also holds data of etcd"));
+    cluster.leader().await;
     assert_eq!(everything(&connect(cluster.endpoint(0)).await.unwrap(), 0).await, expected);
 }
 
@@ -401,4 +403,79 @@ async fn a_backup_fails_while_a_slot_has_no_majority() {
     let refused = muster(&backup[..6]).await.exits(5).err;
     assert!(refused.contains("too few live owners") && !file.exists(), "{refused}");
     assert!(muster(&backup).await.exits(0).out.contains("of the ring: LEFT OUT"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn a_survivor_makes_stale_backups_that_evict_no_others() {
+    let (mut cluster, other) = tokio::join!(Cluster::start(3), Cluster::start(1));
+    cluster.client().put("k", "v").await.unwrap();
+    cluster.client().ring().put("k", "v").await.unwrap();
+    cluster.same_everywhere("k").await;
+    let dir = cluster.folder("backups");
+    fs::create_dir(&dir).unwrap();
+    let url = cluster.endpoint(0);
+    let back_up = async |url: &str, flags: &[&str]| {
+        muster(
+            &[&["-e", url, "--timeout", "3s", "backup", dir.to_str().unwrap(), "--keep", "1", "-o", "json"], flags]
+                .concat(),
+        )
+        .await
+    };
+    let full = back_up(&url, &[]).await.exits(0).json();
+    back_up(&url, &["--without-ring"]).await.exits(0);
+    fs::write(dir.join(".muster-killed.partial"), "half a backup").unwrap();
+    assert!(back_up(&other.endpoint(0), &[]).await.exits(0).err.contains("deleted"));
+
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    assert!(back_up(&url, &[]).await.exits(5).err.contains("--stale"));
+    let stale = back_up(&url, &["--stale"]).await.exits(0).json();
+    assert_eq!((&stale["stale"], &stale["ring_keys"]), (&true.into(), &1.into()));
+    assert!(fs::exists(full["file"].as_str().unwrap()).unwrap());
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
+
+    let snapshot = cluster.folder("snapshot").display().to_string();
+    etcdctl(&url, &["snapshot", "save", &snapshot]).await.exits(0);
+    assert_eq!(muster(&["verify", &snapshot, "-o", "json"]).await.exits(0).json()["stale"], true);
+    let mut restored = Plan::new(1).without_registry().lay();
+    muster(&["restore", &snapshot, "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    restored.start_all().await;
+    assert_eq!(restored.everything(0, "k").await["k"], b"v");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_backup_waits_for_a_reader_that_pauses_for_minutes() {
+    let cluster = Cluster::start(1).await;
+    // This is more than the buffers between the node and the reader hold.
+    for number in 0..40 {
+        cluster.client().put(format!("k/{number}"), vec![number; 1 << 20]).await.unwrap();
+    }
+    let script = r#"set -o pipefail; "$0" -e "$1" backup - | (sleep 130; "$0" verify -)"#;
+    let mut pipeline = tokio::process::Command::new("bash");
+    let output =
+        pipeline.args(["-c", script]).arg(binaries::program("muster")).arg(cluster.endpoint(0)).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn make_mirror_moves_the_keys_back_to_etcd() {
+    let (etcd, cluster) = tokio::join!(Etcd::single(), Cluster::start(1));
+    let source = connect(cluster.endpoint(0)).await.unwrap();
+    let target = connect(etcd.endpoint()).await.unwrap();
+    fill(&source).await;
+    cluster.client().ring().put("ring", "stays behind").await.unwrap();
+    let args = ["--endpoints", &cluster.endpoint(0), "make-mirror", &etcd.endpoint()].map(str::to_owned);
+    let mut mirror = Process::new("make-mirror", program("etcdctl"), args);
+    mirror.spawn();
+    let content = async |client| Vec::from_iter(everything(client, 0).await.into_iter().map(|kv| (kv.key, kv.value)));
+    let is_mirrored = async || (content(&source).await == content(&target).await).then_some(());
+    eventually("the keys are copied", SOON, is_mirrored).await;
+
+    put(&source, "later", "", 8).await;
+    cluster.client().delete_prefix("k/00").await.unwrap();
+    eventually("later changes are copied", SOON, is_mirrored).await;
+    assert!(everything(&target, 0).await.iter().all(|kv| kv.lease == 0), "the manual says that leases are lost");
 }

@@ -1,10 +1,12 @@
 //! A cluster whose members are far apart, so that opening a connection takes several long round trips.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Load, Plan};
+use muster_e2e::figures::figure;
+use muster_e2e::{Load, Plan, eventually};
 
 /// 110 ms each way. The answer to a heartbeat arrives before the next one. A new connection needs two more round trips
 /// and is ready only after the next heartbeat is due.
@@ -36,4 +38,26 @@ async fn a_leader_stays_although_connections_open_slowly() {
     let load = Load::client(&cluster.client(), "apart", 3);
     load.more_acks(10, SOON).await;
     load.stop().await.check(&cluster.everything(leader, "apart/").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_backup_takes_few_round_trips() {
+    let mut cluster = Plan::new(0).expect(3).lay();
+    cluster.registry.start().await;
+    let mut taps = Vec::new();
+    for _ in 0..3 {
+        let times = ["--heartbeat", HEARTBEAT, "--election-timeout", ELECTION_TIMEOUT];
+        taps.push(cluster.add_behind_tap(Duration::from_millis(150), &times).await);
+    }
+    cluster.start_all().await;
+    let put = async || cluster.client().ring().put("k", "v").await.ok();
+    eventually("the ring takes a write", SOON, put).await;
+    let began = Instant::now();
+    let file = cluster.folder("backup").display().to_string();
+    assert_eq!(
+        muster(&["-e", &cluster.endpoint(0), "backup", &file, "-o", "json"]).await.exits(0).json()["ring_keys"],
+        1
+    );
+    figure("backup at a round trip of 300 ms", &format!("{:.1?}", began.elapsed()));
 }

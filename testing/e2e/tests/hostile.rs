@@ -63,8 +63,8 @@ async fn ten_thousand_idle_connections_do_no_harm() {
     let before = works(&cluster.http, &node.endpoint(), 30).await;
     let at_rest = node.process.resident_bytes();
     // Each connection has sent one request, like those in a client's pool. So no limit applies except the idle timeout.
-    let ask = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let mut idle = connect(node.http(), MANY, ask).await;
+    let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
+    let mut idle = connect(node.http(), MANY, &ask("/kv/none")).await;
     let during = works(&cluster.http, &node.endpoint(), 30).await;
     assert_eq!(ended(&mut idle).await, 0, "no connection is closed");
     let held = node.process.resident_bytes();
@@ -77,7 +77,7 @@ async fn ten_thousand_idle_connections_do_no_harm() {
     figure("memory of a node", &format!("{} before, {} with {MANY} idle connections", mib(at_rest), mib(held)));
     // The registry must do the same.
     let at_rest = registry.process.resident_bytes();
-    let mut idle = connect(address(registry), MANY, ask).await;
+    let mut idle = connect(address(registry), MANY, &ask("/nodes")).await;
     let since = Instant::now();
     cluster.http.get(format!("{}/nodes", registry.url())).within(PATIENCE).ok().await;
     figure("an answer of a registry with as many idle connections", &format!("{} ms", since.elapsed().as_millis()));

@@ -40,6 +40,7 @@ mod partition;
 mod recovery;
 mod refusals;
 mod replacements;
+mod restore;
 mod revocation;
 mod ring;
 mod ring_growth;

@@ -14,6 +14,8 @@ use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status, grpc};
 use serde_json::{Value, json};
 
+use crate::etcd::{next, watch};
+
 /// One node with the users root and ann. Ann has no role.
 struct Scene {
     cluster: Cluster,
@@ -186,4 +188,53 @@ async fn a_session_refuses_other_users_and_other_requests() {
     assert_eq!(grant(&scene.root, "1m").ok().await.text(), first);
     let sessions = scene.cluster.nodes[0].metric(&scene.cluster.http, "muster_sessions").await;
     assert_eq!(sessions, Some(2), "the node has a session too");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_token_keeps_its_watches_but_creates_no_more() {
+    let scene = Scene::start().await;
+    scene.grant_lease(1).await;
+    let Token { token, .. } = scene.root.http.post(scene.url("/login"), &json!({"ttl": "2s"})).ok().await.json();
+    let mut client = connect(scene.url("")).await.unwrap();
+    client.metadata.insert("token", token.parse().unwrap());
+    let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let (mut watches, _) = watch(&client, create.clone()).await;
+    let mut renewals = client.open(Method::LeaseKeepAlive).await.unwrap();
+    let is_refused = async || client.call::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.err();
+    eventually("the token expires", SOON, is_refused).await;
+
+    watches.send(&WatchRequest { create_request: Some(create), ..Default::default() });
+    assert!(next::<WatchResponse>(&mut watches).await.canceled);
+    put(&scene.root.etcd, "k", "", 0).await;
+    assert_eq!(next::<WatchResponse>(&mut watches).await.events.len(), 1);
+    renewals.send(&Lease { id: 1 });
+    assert_eq!(next::<LeaseResponse>(&mut renewals).await.ttl, 600);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_end_with_their_password_and_their_user() {
+    for change in [json!({"set_password": {"user": "ann", "password": "new"}}), json!({"delete_user": {"user": "ann"}})]
+    {
+        let scene = Scene::start().await;
+        scene.ann.http.get(scene.url("/backup")).expect(403).await;
+        let log = &scene.cluster.nodes[0].process;
+        eventually("the denial is audited", SOON, async || log.has_logged("was denied GET /backup").then_some(()))
+            .await;
+        scene.root_role("grant_role").await;
+        let (mut watches, _) =
+            watch(&scene.ann.etcd, WatchCreateRequest { key: "k".into(), ..Default::default() }).await;
+        let web = http::builder(&Credentials::default()).build().unwrap();
+        let events = web.get(scene.url("/watch?prefix=k")).bearer_auth(&scene.ann.token).send().await.unwrap();
+
+        scene.root.http.post(scene.url("/users"), &change).ok().await;
+        scene.root.http.put(scene.url("/kv/k"), "hidden").ok().await;
+        scene.ann.http.get(scene.url("/kv/k")).expect(401).await;
+        for path in ["/kv/k", "/d/k"] {
+            let token = format!("Bearer {}", scene.ann.token);
+            scene.cluster.http.get(scene.url(path)).header("Authorization", token).expect(401).await;
+        }
+        scene.ann.etcd.call::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.unwrap_err();
+        assert!(!matches!(watches.next::<WatchResponse>().await, Ok(Some(response)) if !response.canceled));
+        assert!(!events.text().await.unwrap_or_default().contains(r#""key":"k""#));
+    }
 }

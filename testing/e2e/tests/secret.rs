@@ -1,13 +1,24 @@
 //! Clusters with `--secret`.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use std::io::{Read, Write};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use muster_api::users::Token;
 use muster_client::Client;
 use muster_client::http::{Credentials, Login};
-use muster_e2e::cli::{CommandOutput, muster, muster_reading};
+use muster_e2e::browser::Browser;
+use muster_e2e::cli::{CommandOutput, muster, muster_reading, system};
 use muster_e2e::cluster::SOON;
+use muster_e2e::figures::figure;
 use muster_e2e::http::Http;
-use muster_e2e::{Cluster, Load, Plan, eventually};
+use muster_e2e::process::status_bytes;
+use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually, raw_sockets};
+use serde_json::json;
 use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 struct Secured {
     cluster: Cluster,
@@ -24,6 +35,16 @@ impl Secured {
         for process in nodes.chain([&mut this.cluster.registry.process]) {
             process.args_mut().extend(["--secret".to_owned(), secret.clone()]);
         }
+        this
+    }
+
+    /// Starts a registry and this many nodes with a secret, and waits until all are voters.
+    async fn start(nodes: usize) -> Self {
+        let mut this = Self::new(Plan::new(nodes).lay(), &[]).await;
+        this.cluster.registry.start().await;
+        this.cluster.spawn_all();
+        this.cluster.ready_all().await;
+        this.as_root(&["wait", &format!("voters={nodes}")]).await.exits(0);
         this
     }
 
@@ -136,15 +157,182 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotation_checks_all_nodes_through_one_port() {
-    let mut site = Secured::new(Plan::new(2).lay(), &[]).await;
-    site.cluster.registry.start().await;
-    site.cluster.spawn_all();
-    site.cluster.ready_all().await;
-    site.as_root(&["wait", "voters=2"]).await.exits(0);
+    let mut site = Secured::start(2).await;
     let rotate = ["--no-discovery", "secret", "rotate", &site.file("secret")];
     site.as_root(&rotate).await.exits(0);
 
     site.cluster.nodes[1].kill();
     let refused = site.as_root(&[&["--timeout", "3s"], &rotate[..]].concat()).await;
     assert!(refused.err.contains("n2") && refused.err.contains("Nothing was changed"), "{}", refused.err);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_was_secured_does_not_start_open() {
+    let mut site = Secured::start(1).await;
+    let Cluster { nodes, registry, .. } = &mut site.cluster;
+    for server in [&mut nodes[0].process, &mut registry.process] {
+        server.kill();
+        let args = server.args_mut();
+        args.truncate(args.len() - 2);
+        server.spawn();
+        assert_eq!(server.wait(SOON).await.code(), Some(1));
+        assert!(server.has_logged("belongs to a secured cluster"), "{}", server.run_log());
+        server.args_mut().push("--allow-insecure".to_owned());
+        server.spawn();
+        server.ready().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_secret_file_that_hangs_blocks_no_request() {
+    let site = Secured::start(1).await;
+    let profile = site.add_app().await;
+    std::fs::remove_file(site.file("secret")).unwrap();
+    system("mkfifo", &[&site.file("secret")]).await.exits(0);
+    // The node looks at the file every second or so. Each client makes a new TLS handshake.
+    for _ in 0..10 {
+        Http::with(&profile).put(site.url("/kv/k"), "").ok().await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_rotation_needs_no_comments_and_ends_old_tokens() {
+    let site = Secured::start(1).await;
+    let login = Login::Password("app".to_owned(), "password".to_owned());
+    let profile = site.add_app().await;
+    let with_password = Http::with(&Credentials { ca: profile.ca, ..Credentials::default() });
+    let Token { token, .. } = with_password
+        .post(site.url("/login"), &json!({}))
+        .header("Authorization", login.authorization())
+        .ok()
+        .await
+        .json();
+    let secret = site.file("secret");
+    let old = std::fs::read_to_string(&secret).unwrap();
+    let is_setting = |line: &&str| !line.starts_with('#');
+    for _ in 0..3 {
+        site.as_root(&["secret", "rotate", &secret, "-r", &site.cluster.registry.url()]).await.exits(0);
+        let text = std::fs::read_to_string(&secret).unwrap();
+        std::fs::write(&secret, Vec::from_iter(text.lines().filter(is_setting)).join("\n")).unwrap();
+    }
+    assert!(!std::fs::read_to_string(&secret).unwrap().contains(old.lines().find(is_setting).unwrap()));
+
+    std::fs::write(site.file("ca"), muster(&["secret", "ca", &secret]).await.exits(0).out).unwrap();
+    let anonymous = Http::with(&Credentials { ca: Some(site.file("ca").into()), ..Credentials::default() });
+    let range = json!({"key": "aw=="});
+    eventually("both APIs refuse the token", SOON, async || {
+        let http = anonymous.get(site.url("/kv")).header("Authorization", format!("Bearer {token}"));
+        let etcd = anonymous.post(site.url("/v3/kv/range"), &range).header("Authorization", &token);
+        (http.send().await.ok()?.status == 401 && etcd.send().await.ok()?.status == 401).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_dashboard_opens_without_a_certificate_but_not_for_other_sites() {
+    let site = Secured::start(1).await;
+    site.as_root(&["put", "greeting", "hello"]).await.exits(0);
+    let args = ["-e", &site.url(""), "--secret", &site.file("secret"), "dashboard"].map(str::to_owned);
+    let mut proxy = Process::new("dashboard", binaries::program("muster"), args);
+    proxy.spawn();
+    let printed = async || proxy.run_log().split_whitespace().find(|word| word.contains("?token=")).map(str::to_owned);
+    let url = eventually("the address is printed", SOON, printed).await;
+    let (origin, _) = url.split_once("/?").unwrap();
+    site.cluster.http.get(format!("{origin}/kv/greeting")).expect(403).await;
+    site.cluster.http.get(&url).header("Host", "evil.example").expect(403).await;
+
+    let mut browser = Browser::start();
+    browser.open(&url);
+    browser.shows(".node.good", "leader");
+    browser.open(&format!("{origin}/#/keys"));
+    for text in ["greeting", "Edit"] {
+        browser.click(text);
+    }
+    assert_eq!(browser.evaluate("fetch('/kv/own', {method: 'PUT'}).then(response => response.status)"), 201);
+
+    // The browser sends its cookie along with a request from another port of the same host.
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let other_url = format!("http://{}", other.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in other.incoming().flatten() {
+            let _: Result<_, _> = stream.read(&mut [0; 4096]);
+            let _: Result<_, _> = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil");
+        }
+    });
+    browser.open(&other_url);
+    browser.shows("body", "evil");
+    browser.evaluate(&format!(
+        "fetch('{origin}/kv/foreign', {{method: 'POST', mode: 'no-cors', credentials: 'include'}}).catch(() => {{}})"
+    ));
+    site.as_root(&["get", "foreign"]).await.exits(3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn hostile_strangers_take_little_memory() {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let no_window = [PREFACE, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0])].concat();
+    let requests = |headers: &[u8], count: u32| {
+        let frames = (0..count).flat_map(|number| frame(1, 5, 2 * number + 1, headers));
+        Vec::from_iter(no_window.iter().copied().chain(frames))
+    };
+    let attacks = [
+        ("unread HTTP/2 responses", requests(b"\x82\x86\x84\x01\x01x\x0f\x10\x0atext/plain", 4_000)),
+        ("compressed headers", requests(&[&b"\x82\x86\x84\x01\x01x"[..], &[0x90; 4_000]].concat(), 20)),
+        ("unread HTTP/1 responses", b"GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(2_000)),
+        ("requests for metrics", b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(2_000)),
+        (
+            "short pipelined requests",
+            [&b"GET /metrics HTTP/1.1\nHost: localhost\n\n"[..], &b"A / HTTP/1.1\n\n".repeat(8_000)].concat(),
+        ),
+        ("unfinished heads", [&b"GET /version?"[..], &b"a&".repeat(60_000)].concat()),
+        ("unfinished TLS handshakes", [&b"\x16\x03\x01\x40\x00\x01\x00\xff\x00"[..], &[0; 16_000]].concat()),
+    ];
+    raw_sockets::open_files(2_000).unwrap();
+    for (attack, bytes) in attacks {
+        let site = Secured::start(1).await;
+        let client = Client::builder().endpoint(site.url("")).credentials(site.add_app().await).build().unwrap();
+        let load = Load::client(&client, "load", 1);
+        load.more_acks(200, SOON).await;
+        let node = &site.cluster.nodes[0];
+        let before = node.process.resident_bytes();
+        let strangers = (0..500).map(async |_| {
+            let mut socket = TcpStream::connect(node.http()).await.unwrap();
+            // The node may stop reading, or close the connection.
+            let _: Result<_, _> = tokio::time::timeout(Duration::from_secs(5), socket.write_all(&bytes)).await;
+            socket
+        });
+        let _sockets = join_all(strangers).await;
+        load.more_acks(500, 3 * SOON).await;
+        site.as_root(&["put", "new connection", ""]).await.exits(0);
+        let grown = status_bytes(node.process.pid(), "VmHWM:").unwrap().saturating_sub(before) >> 20;
+        figure(&format!("peak memory for 500 connections with {attack}"), &format!("{grown} MiB"));
+        assert!(grown <= 64, "{attack}: {grown} MiB");
+        let history = load.stop().await;
+        assert_eq!(Vec::from_iter(history.not_acked().map(|write| format!("{:?}", write.fate))), [""; 0], "{attack}");
+        figure(&format!("slowest write under {attack}"), &format!("{:.1?}", history.slowest_ack()));
+    }
+}
+
+/// Under a memory limit, the node executes its program a second time.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_piped_configuration_survives_a_memory_limit() {
+    let site = Secured::new(Plan::new(0).lay(), &[]).await;
+    let script = r#"mount -t tmpfs none /sys/fs/cgroup && echo 536870912 > /sys/fs/cgroup/memory.max &&
+        exec "$0" --http 127.0.0.1:0 --peer 127.0.0.1:0 --data-dir "$1" --config <(echo "secret = '$2'")"#;
+    let program = binaries::program("muster-node").display().to_string();
+    let args = ["--mount", "bash", "-c", script, &program, &site.file("data"), &site.file("secret")];
+    let mut node = Process::new("node", "unshare".into(), args.map(str::to_owned));
+    node.spawn();
+    let address = node.ready().await.http;
+    assert!(node.has_logged("the memory is limited to 512 MiB"));
+    site.cluster.http.put(format!("http://{address}/kv/k"), "").expect(401).await;
 }

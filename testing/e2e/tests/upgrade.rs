@@ -328,3 +328,61 @@ async fn a_new_node_joins_a_cluster_of_the_previous_release() {
     })
     .await;
 }
+
+/// Restarts all nodes in turn under load, with the new release and `--hold-version`, or with the previous release.
+async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<History> {
+    let mut histories = Vec::new();
+    for node in 0..3 {
+        let args = cluster.nodes[node].process.args_mut();
+        args.retain(|arg| arg != "--hold-version");
+        args.extend(is_upgrade.then(|| "--hold-version".to_owned()));
+        let program = if is_upgrade { binaries::program("muster-node") } else { old("muster-node") };
+        histories.extend(replaced(cluster, node, program, &format!("{step}{node}")).await);
+    }
+    assert!(cluster.registry.process.terminate(STOP).await.success());
+    cluster.registry.process.run_as(if is_upgrade {
+        binaries::program("muster-registry")
+    } else {
+        old("muster-registry")
+    });
+    cluster.registry.start().await;
+    histories
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
+    let mut cluster = old_cluster().await;
+    let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
+    let mut histories = roll(&mut cluster, true, "up").await;
+    serves(&cluster, "held").await;
+    serves_grpc_and_backups(&cluster, 0, 1).await;
+    for path in ["/kv/large", "/d/large"] {
+        cluster.http.put(cluster.nodes[0].url(path), vec![7; 500_000]).ok().await;
+    }
+    assert!(run(&cluster, &["doctor"]).await.out.contains("the upgrade is held"));
+    let new_feature = ["config", "min-voters", "3"];
+    assert!(run(&cluster, &new_feature).await.err.contains("finalize-upgrade"));
+    // The previous release must also read the files of a node that was created during the hold.
+    cluster.nodes[2].kill();
+    cluster.nodes[2].wipe();
+    cluster.start_all().await;
+    run(&cluster, &["wait", "safe-to-stop"]).await.exits(0);
+
+    histories.extend(roll(&mut cluster, false, "down").await);
+    serves(&cluster, "back").await;
+    for node in &cluster.nodes {
+        for path in ["/kv/large", "/d/large?r=all"] {
+            assert_eq!(cluster.http.get(node.url(path)).ok().await.body.len(), 500_000);
+        }
+    }
+
+    histories.extend(roll(&mut cluster, true, "again").await);
+    run(&cluster, &["finalize-upgrade"]).await.exits(0);
+    has_new_version(&cluster).await;
+    run(&cluster, &new_feature).await.exits(0);
+    assert!(!run(&cluster, &["doctor"]).await.out.contains("held"));
+    let there = cluster.same_everywhere("").await;
+    histories.iter().for_each(|history| history.check(&there));
+    assert_eq!(failed(&histories), Vec::<String>::new());
+}

@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_node::flags::{self, Flags, Recover};
+use muster_node::flags::{self, Flags, Recover, Restore};
 use muster_node::members::identity::Identity;
 use muster_node::model::Author;
 use muster_node::raft::{EngineRole, Replication};
 use muster_node::startup::parts::{Data, End, Parts};
-use muster_node::startup::recovery;
+use muster_node::startup::{recovery, restore};
 use muster_node::storage::StorageOptions;
 use muster_ring_core::Layout;
 use muster_sim_runtime::{Simulation, disk};
@@ -58,6 +58,8 @@ pub struct Cluster {
     pub replace_after: &'static str,
     /// The zone of each node, or none at all.
     pub zones: Vec<char>,
+    /// `--join` names the machines below this number.
+    pub seeds: usize,
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -123,6 +125,7 @@ impl Cluster {
             wanted_voters: 5,
             replace_after: "3s",
             zones: Vec::new(),
+            seeds: count,
             nodes,
             clients: count,
             founded: false,
@@ -158,7 +161,7 @@ impl Cluster {
         }
         // The first node creates the cluster. Later, with an empty disk, it has to join the others.
         if !self.nodes[node].alone && (node != 0 || self.founded) {
-            for other in (0..self.count()).filter(|other| *other != node) {
+            for other in (0..self.seeds).filter(|other| *other != node) {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
         }
@@ -228,6 +231,16 @@ impl Cluster {
                 .map_err(|error| error.to_string())?;
             recovery::run(dir, &recover).map_err(|error| error.to_string())
         })
+    }
+
+    /// Runs `muster restore` on a stopped node.
+    ///
+    /// # Errors
+    /// If the node refuses the restore.
+    pub fn restore(&mut self, node: usize, how: &Restore) -> Result<String, String> {
+        assert!(!self.sim.runs(node), "the node still runs");
+        let flags = self.flags(node);
+        self.sim.within(node, || restore::run(how, &flags)).map_err(|error| error.to_string())
     }
 
     /// Sets all clocks to the time of the first node. A learner with a wrong clock gets no vote.
@@ -351,7 +364,7 @@ impl Cluster {
         self.leader().and_then(|leader| self.look(leader, |replication| replication.view.voters().len())).unwrap_or(0)
     }
 
-    /// Lets one millisecond pass. Restarts a node that has set its data aside, as the real process does.
+    /// Lets one millisecond pass. Restarts a node whenever the real process would.
     ///
     /// # Errors
     /// If a node has stopped by itself for another reason.
@@ -377,6 +390,10 @@ impl Cluster {
                     self.stop(node, false);
                     muster_node::members::set_aside::set_aside(&self.nodes[node].dir)
                         .map_err(|error| error.to_string())?;
+                    self.start(node);
+                }
+                Some(Ok(End::Restored)) => {
+                    self.stop(node, false);
                     self.start(node);
                 }
                 // The simulated disks are never full.
@@ -411,7 +428,8 @@ async fn run(
     let data = Data::open(&flags, &options).map_err(|error| text(&error))?;
     let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
     let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
-    let parts = Parts::start(&flags, data, (udp, tcp), flags.http.address, None).await.map_err(|error| text(&error))?;
+    let parts =
+        Parts::start(&flags, data, (udp, tcp), flags.http.address, None, None).await.map_err(|error| text(&error))?;
     let parts = Arc::new(parts);
     *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
         parts: Arc::downgrade(&parts),

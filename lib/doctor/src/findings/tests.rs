@@ -46,6 +46,9 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         health: Vec::new(),
         security: None,
         time_ms: None,
+        cluster_age_ms: None,
+        cluster_version: None,
+        holds_upgrade: false,
         keys: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
@@ -67,7 +70,13 @@ fn members(local: u128) -> Members {
         round_trip_ms: None,
         suspected_by: Vec::new(),
     };
-    Members { cluster_id: Some(CLUSTER), local: id(local), leader: Some(id(1)), members: (1..=3).map(member).collect() }
+    Members {
+        cluster_id: Some(CLUSTER),
+        local: id(local),
+        leader: Some(id(1)),
+        members: (1..=3).map(member).collect(),
+        foreign: Vec::new(),
+    }
 }
 
 fn well() -> Evidence {
@@ -419,9 +428,14 @@ fn a_full_disk_comes_before_a_slow_one() {
 #[test]
 fn two_clusters_under_one_name_are_critical() {
     let mut evidence = well();
-    change(&mut evidence, 3, |status| status.cluster_id = Some(Uuid::from_u128(7 << 96)));
-    assert_eq!(found(&evidence)[0].0, Level::Critical);
-    assert!(found(&evidence)[0].1.contains("n3 (00000007)"), "{:?}", found(&evidence));
+    change(&mut evidence, 3, |status| {
+        status.cluster_id = Some(Uuid::from_u128(7 << 96));
+        status.cluster_age_ms = Some(50_000);
+        status.keys = Some(3);
+    });
+    let (level, text) = &found(&evidence)[0];
+    assert_eq!(*level, Level::Critical);
+    assert!(text.ends_with("00000007 on n3 is 50s old, at revision 1, with 3 keys and 0 MiB"), "{text}");
 }
 
 #[test]

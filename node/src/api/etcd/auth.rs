@@ -43,7 +43,7 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
 pub(super) async fn user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
     call.app.gate.catch_up().await;
     let is_own = call.caller.name() == Some(&request.name);
-    call.app.gate.allow(&call.caller, if is_own { Level::User } else { Level::Root })?;
+    call.app.gate.allow_call(&call.caller, if is_own { Level::User } else { Level::Root }, "UserGet")?;
     let roles = call.app.gate.users().users.get(&request.name).ok_or(Status::NO_USER)?.roles.iter().cloned().collect();
     Ok(RolesResponse { header: call.now(), roles })
 }
@@ -61,7 +61,7 @@ pub(super) async fn role(call: &Call, RoleRequest { role }: RoleRequest) -> Resu
     let users = call.app.gate.users();
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
-    call.app.gate.allow(&call.caller, if is_own { Level::User } else { Level::Root })?;
+    call.app.gate.allow_call(&call.caller, if is_own { Level::User } else { Level::Root }, "RoleGet")?;
     let permissions = users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == Space::Kv);
     let everything = Permission { access: Access::ReadWrite, space: Space::Kv, keys: Keys::ALL };
     let perm = if role == ROOT { vec![message(&everything)] } else { permissions.map(message).collect() };

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{Call, Reply, VERSION, short};
 use crate::api::gate::Level;
 use crate::model::{Freshness, Keys, ReadError};
+use crate::service::backup::BackupOptions;
 use crate::storage::state::Reader;
 
 /// The answer to `MemberAdd` and `MemberUpdate`.
@@ -88,7 +89,8 @@ fn replica(call: &Call, id: u64) -> Option<cluster::Member> {
 
 /// `Alarm`. Lists the alarms of all members, which raise and clear them by themselves.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-    call.app.gate.allow(&call.caller, if request.action == AlarmAction::GET { Level::User } else { Level::Root })?;
+    let level = if request.action == AlarmAction::GET { Level::User } else { Level::Root };
+    call.app.gate.allow_call(&call.caller, level, "Alarm")?;
     if request.action == AlarmAction::ACTIVATE {
         return Err(Status::new(Code::FailedPrecondition, "Muster raises and clears its alarms by itself"));
     }
@@ -165,9 +167,10 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
     })
 }
 
-/// `Snapshot`: a backup, which `muster restore` reads.
+/// `Snapshot`: a backup, which `muster restore` reads. As in etcd, it needs no quorum, but it is marked as stale without one.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let backup = call.caller.audit("make a backup", call.app.admin.backup(true, call.timeout)).await;
+    let options = BackupOptions { with_ring: true, allow_stale: true };
+    let backup = call.caller.audit("make a backup", call.app.admin.backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // A person reads this text. It may name the limit of backups, which etcd lacks.
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use muster_etcd_wire::json::{self, Json};
-use muster_etcd_wire::messages::{Event, KeyValue, RangeResponse, WatchResponse};
+use muster_etcd_wire::messages::{DeleteRangeResponse, Event, KeyValue, RangeResponse, WatchResponse};
 use muster_etcd_wire::{Code, Message, Method, Status, grpc};
 
 use crate::api::complexity;
@@ -108,19 +108,21 @@ impl Codec {
         parts
     }
 
-    /// The beginning of a long response. Further keys follow, which take `rest` bytes in protobuf.
-    pub(super) fn begin_range(self, first: RangeResponse, rest: usize) -> Result<Bytes, Status> {
-        use prost::Message;
+    /// The beginning of a long response. `head` has all its fields except the keys. After the `first` keys follow more,
+    /// which take `rest` bytes in protobuf.
+    pub(super) fn begin_keys<R: WithKeys>(self, head: R, first: Vec<KeyValue>, rest: usize) -> Result<Bytes, Status> {
         Ok(match self {
             Self::Grpc => {
-                let too_long = |_| Status::new(Code::ResourceExhausted, "the response exceeds 2 GiB; set a limit");
-                let length = i32::try_from(first.encoded_len() + rest).map_err(too_long)?;
-                [&grpc::prefix(length as u32), &first.encode_to_vec()[..]].concat().into()
+                let beginning = [head.encode_to_vec(), R::of_keys(first).encode_to_vec()].concat();
+                let too_long =
+                    |_| Status::new(Code::ResourceExhausted, "the response exceeds 2 GiB; ask for fewer keys");
+                let length = i32::try_from(beginning.len() + rest).map_err(too_long)?;
+                [&grpc::prefix(length as u32), &beginning[..]].concat().into()
             }
             Self::Json => {
-                let mut text = RangeResponse { kvs: Vec::new(), ..first }.to_json();
+                let mut text = head.to_json();
                 text.pop();
-                json::write_field("kvs", &first.kvs, &[], &mut text);
+                json::write_field(R::FIELD, &first, &[], &mut text);
                 text.pop();
                 text.into()
             }
@@ -128,13 +130,38 @@ impl Codec {
     }
 
     /// Further keys of a long response. Protobuf appends the items of a field that comes again.
-    pub(super) fn continue_range(self, kvs: Vec<KeyValue>, is_last: bool) -> Bytes {
+    pub(super) fn continue_keys<R: WithKeys>(self, kvs: Vec<KeyValue>, is_last: bool) -> Bytes {
         match self {
-            Self::Grpc => prost::Message::encode_to_vec(&RangeResponse { kvs, ..RangeResponse::default() }).into(),
+            Self::Grpc => R::of_keys(kvs).encode_to_vec().into(),
             Self::Json => {
                 let array = kvs.to_json();
                 [b",", &array[1..array.len() - 1], if is_last { "]}" } else { "" }.as_bytes()].concat().into()
             }
         }
+    }
+}
+
+/// A response with a list of keys that may be sent in pieces.
+pub(super) trait WithKeys: Message {
+    /// The name of the list in JSON.
+    const FIELD: &str;
+
+    /// A response with only these keys.
+    fn of_keys(kvs: Vec<KeyValue>) -> Self;
+}
+
+impl WithKeys for RangeResponse {
+    const FIELD: &str = "kvs";
+
+    fn of_keys(kvs: Vec<KeyValue>) -> Self {
+        Self { kvs, ..Self::default() }
+    }
+}
+
+impl WithKeys for DeleteRangeResponse {
+    const FIELD: &str = "prev_kvs";
+
+    fn of_keys(prev_kvs: Vec<KeyValue>) -> Self {
+        Self { prev_kvs, ..Self::default() }
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockRe
 
 /// `Unlock`.
 pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
-    let deleted = kv::delete(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
+    let deleted = kv::delete_in_txn(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
     Ok(Done { header: deleted.header })
 }
 
@@ -141,7 +141,7 @@ async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -
     let allow = || gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
     allow()?;
     gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _permit = call.app.admission.await_others(call.caller.address)?;
+    let _permit = call.app.load.await_others(call.caller.address)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
     let request = LockRequest {
         name: name.clone(),

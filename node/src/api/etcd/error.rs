@@ -2,8 +2,9 @@
 
 use muster_etcd_wire::{Code, Status};
 
-use crate::api::admission::Overloaded;
+use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
+use crate::api::limits::Overloaded;
 use crate::model::transaction::TxnError;
 use crate::model::users::UserError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
@@ -107,6 +108,16 @@ impl From<ReadError> for Status {
                 log::error!("{cause}");
                 Self::new(Code::Unavailable, "this node failed, and its log says why; another node may answer")
             }
+        }
+    }
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Unauthenticated(why) => Self::new(Code::Unauthenticated, why),
+            Refusal::Unavailable(error) => error.into(),
+            Refusal::Overloaded(error) => error.into(),
         }
     }
 }

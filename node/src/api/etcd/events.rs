@@ -20,6 +20,10 @@ use crate::storage::state::Hold;
 const OVERHEAD: usize = 96;
 /// 8 MiB of a revision's events may wait in memory for the rest of it.
 const MAX_HELD: usize = 8 << 20;
+/// etcd puts up to 1,000 past revisions into a response.
+const PAST_REVISIONS: usize = 1_000;
+/// This node also ends such a response at 2 MiB, which stays below the 4 MiB that gRPC clients accept by default.
+const PAST_BYTES: usize = 2 << 20;
 
 /// Encoded events, each with its revision.
 type Events = Vec<(u64, Bytes)>;
@@ -29,6 +33,8 @@ pub(super) struct Batch {
     /// A revision that is too large for memory. It comes before `events`.
     pub(super) large: Option<Box<LargeRevision>>,
     pub(super) events: Events,
+    /// Whether events from before the watch began may follow, although etcd would have sent them with these.
+    pub(super) is_cut_short: bool,
 }
 
 /// Reads the batches of a watch.
@@ -36,6 +42,8 @@ pub(super) struct Source {
     call: Call,
     watcher: Watcher,
     options: Options,
+    /// The store's revision when the watch began.
+    created: u64,
     /// Events of a revision that is not complete yet.
     held: Events,
 }
@@ -63,7 +71,7 @@ struct Options {
 }
 
 impl Source {
-    pub(super) fn new(call: Call, watcher: Watcher, request: &WatchCreateRequest) -> Self {
+    pub(super) fn new(call: Call, watcher: Watcher, request: &WatchCreateRequest, created: u64) -> Self {
         let floor = call.app.keyspace.history().unwrap_or_default().floor;
         let options = Options {
             puts: !request.filters.contains(&Filter::NOPUT),
@@ -71,7 +79,7 @@ impl Source {
             fragments: request.fragment,
             previous_after: request.prev_kv.then_some(floor.min(request.start_revision as u64)),
         };
-        Self { call, watcher, options, held: Vec::new() }
+        Self { call, watcher, options, created, held: Vec::new() }
     }
 
     /// The next batch, and its share of the memory for watches.
@@ -85,6 +93,9 @@ impl Source {
         let large = loop {
             let events = if self.held.is_empty() {
                 app.events.with_room(client, async || self.watcher.next().await).await?
+            } else if self.has_whole_revision() {
+                // The rest of the past may have no event for this watch.
+                self.watcher.step().await?
             } else {
                 if overdraft.is_none() {
                     overdraft = app.events.room_or_overdraft(client).await;
@@ -96,8 +107,10 @@ impl Source {
             share.charge(unshared_memory(new));
             bytes += new.iter().map(|(_, event)| OVERHEAD + event.len()).sum::<usize>();
             counted = self.held.len();
+            let has_room = bytes < PAST_BYTES && app.events.budget().has_room(client, 0);
             match self.held.first() {
-                Some(&(revision, _)) if revision <= self.watcher.progress() => break None,
+                Some(_) if self.has_whole_revision() && has_room && self.is_cut_short() => {}
+                Some(_) if self.has_whole_revision() => break None,
                 Some(&(revision, _)) if bytes > MAX_HELD => {
                     drop(overdraft);
                     share = app.events.budget().share(client);
@@ -108,9 +121,19 @@ impl Source {
                 _ => {}
             }
         };
+        let is_cut_short = self.is_cut_short();
         let progress = self.watcher.progress();
         let incomplete = self.held.split_off(self.held.partition_point(|(revision, _)| *revision <= progress));
-        Ok((Batch { large, events: std::mem::replace(&mut self.held, incomplete) }, share))
+        Ok((Batch { large, events: std::mem::replace(&mut self.held, incomplete), is_cut_short }, share))
+    }
+
+    fn has_whole_revision(&self) -> bool {
+        self.held.first().is_some_and(|(revision, _)| *revision <= self.watcher.progress())
+    }
+
+    /// See [`Batch::is_cut_short`].
+    fn is_cut_short(&self) -> bool {
+        self.watcher.progress() < self.created && self.held.chunk_by(|a, b| a.0 == b.0).count() < PAST_REVISIONS
     }
 
     /// Reads to the end of a revision, and keeps only the length of its events.

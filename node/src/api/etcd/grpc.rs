@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CallMetadata, Codec, Reply, Requests};
 use crate::api::AppState;
+use crate::service::backup;
 
 /// A client has 30 s to send a request, and to read each piece of a response.
 const STALL: Duration = Duration::from_secs(30);
@@ -45,6 +46,7 @@ async fn serve(
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return Ok(()),
     };
     let is_watch = head.uri.path() == Method::Watch.grpc_path() && matches!(reply, Ok(Reply::Many(_)));
+    let is_backup = head.uri.path() == Method::Snapshot.grpc_path();
     // The headers are slices of the connection's buffer, which a long call must not keep.
     drop(head);
     let reply = match reply {
@@ -54,9 +56,13 @@ async fn serve(
             return Ok(respond.send_response(response, true).map(drop)?);
         }
     };
+    let max_pause = if is_backup { backup::MAX_PAUSE } else { STALL };
+    if is_backup {
+        peer.allow_pauses(max_pause);
+    }
     let mut stream = respond.send_response(response, false)?;
     let mut trailers = HeaderMap::new();
-    let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(STALL).await } };
+    let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(max_pause).await } };
     let result = send(&mut stream, reply, stalled).await?;
     grpc::write_status(&result, &mut trailers);
     Ok(stream.send_trailers(trailers)?)
@@ -84,7 +90,7 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
             });
             return Ok((Requests::Many(requests.boxed_local()), None));
         }
-        let mut share = app.admission.body(peer.address, 0)?;
+        let mut share = app.load.body(peer.address, 0)?;
         let only = async {
             let mut admit = |bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED);
             match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
@@ -93,7 +99,7 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
             }
         };
         let request = timeout(STALL, only).await.map_err(|_| late())??;
-        let in_flight = app.admission.request(super::is_health(method))?;
+        let in_flight = app.load.request(super::is_health(method))?;
         Ok((Requests::One(request), Some((share, in_flight))))
     };
     let reply = super::answer(app, head, read).await;
@@ -106,7 +112,7 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
 
 /// The next request of a stream. The client may be silent for any time, but not in the middle of a request.
 async fn next_request(app: &AppState, client: Remote, inbox: &mut Inbox) -> Result<Option<Bytes>, Status> {
-    let mut share = app.admission.body(client, 0)?;
+    let mut share = app.load.body(client, 0)?;
     share.grow(inbox.pending()).map_err(|_| Status::OVERLOADED)?;
     loop {
         let has_begun = inbox.pending() > 0;

@@ -12,8 +12,8 @@ use muster_etcd_wire::messages::{
 };
 use tokio::time::Instant;
 
-use super::range::{MAX_AT_ONCE, Query, keys};
-use super::{Call, lease};
+use super::range::{self, MAX_AT_ONCE, Query, keys};
+use super::{Call, Reply, lease};
 use crate::api::state::WriteLimits;
 use crate::model::{
     AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
@@ -60,17 +60,28 @@ async fn store(call: &Call, request: PutRequest) -> Result<PutResponse, Status> 
 }
 
 /// `DeleteRange`.
-pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-    if let Keys::One(key) = keys(&request.key, &request.range_end)?
-        && !request.prev_kv
-    {
-        let written = write(call, Operation::Delete(key, Condition::Always)).await?;
-        return Ok(DeleteRangeResponse {
-            header: call.header(written.revision),
-            deleted: written.existed as i64,
-            prev_kvs: Vec::new(),
-        });
+pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<Reply, Status> {
+    match (keys(&request.key, &request.range_end)?, request.prev_kv) {
+        (Keys::One(key), false) => {
+            let written = write(call, Operation::Delete(key, Condition::Always)).await?;
+            let header = call.header(written.revision);
+            call.one(&DeleteRangeResponse { header, deleted: written.existed as i64, prev_kvs: Vec::new() })
+        }
+        (Keys::One(_), true) | (_, false) => call.one(&delete_in_txn(call, request).await?),
+        (keys, true) => {
+            // The previous values may not fit in memory, so they are streamed from the revision before the delete.
+            call.app.gate.allow_read(&call.caller, &keys)?;
+            let hold = call.app.keyspace.hold_history(None);
+            let response = delete_in_txn(call, DeleteRangeRequest { prev_kv: false, ..request.clone() }).await?;
+            match response.deleted {
+                0 => call.one(&response),
+                _ => range::deleted(call, request, response, hold).await,
+            }
+        }
     }
+}
+
+pub(super) async fn delete_in_txn(call: &Call, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
     let (header, only) = alone(call, request.into()).await?;
     Ok(DeleteRangeResponse { header, ..only.response_delete_range.unwrap_or_default() })
 }

@@ -55,7 +55,7 @@ pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
         let renewal = Box::pin(async move {
             let request: Lease = call.codec.decode(request?)?;
             let header = call.now();
-            let _share = call.app.admission.request(false)?;
+            let _share = call.app.load.request(false)?;
             let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
             let ttl = unless_ended(call.app.keyspace.renew(id, MAX_WAIT).await)?;

@@ -14,7 +14,7 @@ mod codec;
 mod election;
 mod error;
 mod events;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub(super) mod grpc;
 mod kv;
@@ -42,6 +42,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::AppState;
+use super::admission::{self, CallClass};
 use super::gate::{Caller, Level};
 use super::observer::Observer;
 use crate::model::{Freshness, ReadError, Reading};
@@ -121,15 +122,6 @@ pub(super) fn is_health(method: Method) -> bool {
     matches!(method, Method::HealthCheck | Method::HealthWatch)
 }
 
-/// Whether a method may be answered from this node's data. Those that read keys check the permission again afterwards.
-fn works_alone(method: Method) -> bool {
-    use Method::*;
-    matches!(
-        method,
-        Range | RangeStream | Txn | Watch | Observe | MemberList | Status | Alarm | Authenticate | AuthStatus
-    )
-}
-
 /// Whether a method should answer promptly.
 fn is_timed(method: Method) -> bool {
     use Method::*;
@@ -144,19 +136,22 @@ pub(super) fn is_client_streaming(method: Method) -> bool {
     matches!(method, Method::Watch | Method::LeaseKeepAlive)
 }
 
-/// The privilege that a call requires. Handlers check keys separately.
-fn level(method: Method) -> Level {
+/// What a call needs from this node, and the privilege that it requires. Handlers check keys separately, and a
+/// transaction that writes waits for a leader by itself.
+fn policy(method: Method) -> (CallClass, Level) {
     use Method::*;
     match method {
+        HealthCheck | HealthWatch => (CallClass::Health, Level::Anyone),
         // Each watch is checked when it is created.
-        Authenticate | AuthStatus | HealthCheck | HealthWatch | Watch => Level::Anyone,
-        Range | RangeStream | Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke | LeaseKeepAlive | LeaseTimeToLive
-        | LeaseLeases | MemberList | Alarm | Status | UserGet | RoleGet | Lock | Unlock | Campaign | Proclaim
-        | Leader | Observe | Resign => Level::User,
-        Compact | MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKv | Snapshot
-        | MoveLeader | Downgrade | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
+        Authenticate | AuthStatus | Watch => (CallClass::Read, Level::Anyone),
+        Range | RangeStream | Txn | Observe | MemberList | Status | Alarm => (CallClass::Read, Level::User),
+        Snapshot => (CallClass::Read, Level::Root),
+        Put | DeleteRange | LeaseGrant | LeaseRevoke | LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | UserGet
+        | RoleGet | Lock | Unlock | Campaign | Proclaim | Leader | Resign => (CallClass::Write, Level::User),
+        Compact | MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKv | MoveLeader
+        | Downgrade | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
         | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
-        | RoleRevokePermission => Level::Root,
+        | RoleRevokePermission => (CallClass::Write, Level::Root),
     }
 }
 
@@ -169,7 +164,7 @@ pub(super) async fn answer<R>(
 ) -> Result<Reply, Status> {
     let method = head.method;
     let observer = Observer::new(app, method.name(), head.peer.and_then(|peer| peer.address), is_timed(method));
-    let reply = observer.run(pin!(admit(app, head, read))).await;
+    let reply = observer.run(pin!(serve(app, head, read))).await;
     let took = observer.elapsed();
     let (codes, times) = &app.etcd.calls[method as usize];
     let code = reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok);
@@ -178,46 +173,31 @@ pub(super) async fn answer<R>(
     reply
 }
 
-async fn admit<R>(
+async fn serve<R>(
     app: &Arc<AppState>,
     head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let CallMetadata { method, codec, credentials, peer, timeout, needs_leader } = head;
-    let missing_credential = peer.and_then(|peer| peer.missing_credential);
-    if let Some(missing_credential) = missing_credential
-        && !is_health(method)
-    {
-        return Err(Status::new(Code::Unauthenticated, missing_credential));
-    }
-    if !is_health(method) {
-        app.gate.allow_peer(peer)?;
-    }
+    let (class, level) = policy(method);
     // Health checks need no certificate, so they must not reveal whether a password is right.
     let credentials = credentials.filter(|_| !is_health(method));
-    // Before any wait, so that users keep their connections while there is no leader.
-    if let Some(peer) = peer
-        && !is_health(method)
-    {
-        app.gate.recognize(credentials, peer);
-    }
-    if needs_leader && app.keyspace.leader().is_none() {
-        let _permit = app.admission.unidentified(peer)?;
-        Box::pin(require_leader(app)).await?;
-    }
     let timeout = timeout.map_or(MAX_WAIT, |given| given.min(MAX_WAIT));
-    if !is_health(method) && (!works_alone(method) || app.keyspace.has_data().is_err()) {
-        let _permit = app.admission.unidentified(peer)?;
-        app.keyspace.await_leader_contact(timeout).await?;
+    // A client that requires a leader wants to move on to another node quickly.
+    let wait = || if needs_leader && app.keyspace.leader().is_none() { timeout.min(LEADERLESS) } else { timeout };
+    admission::admit(app, class, peer, credentials, wait).await?;
+    if needs_leader && app.keyspace.leader().is_none() {
+        let _permit = app.load.unidentified(peer)?;
+        Box::pin(require_leader(app)).await?;
     }
     if !is_health(method) && app.keyspace.history().is_none() {
         // Before that, the store is at revision 0, which clients take for an error.
         Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
     }
     let caller = app.gate.identify(credentials, peer).await?;
-    app.gate.allow(&caller, level(method))?;
-    let denial = if level(method) == Level::Anyone { app.gate.allow(&caller, Level::User).err() } else { None };
-    let is_unauthenticated = missing_credential.is_some() || denial.is_some();
+    app.gate.allow_call(&caller, level, method.name())?;
+    let denial = if level == Level::Anyone { app.gate.allow(&caller, Level::User).err() } else { None };
+    let is_unauthenticated = peer.is_some_and(|peer| peer.missing_credential.is_some()) || denial.is_some();
     let needs_place = is_unauthenticated && method == Method::HealthWatch;
     let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));
     let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
@@ -230,7 +210,7 @@ async fn admit<R>(
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
     drop(phase);
     // The client chooses how long its request takes to arrive.
-    app.gate.allow(&caller, level(method))?;
+    app.gate.allow(&caller, level)?;
     if let Requests::One(request) = &requests {
         codec.check_complexity(method, request, app.etcd_limits)?;
     }
@@ -275,7 +255,7 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
         Range | Put | Watch | LeaseKeepAlive => Err(unknown_method(method.grpc_path())),
         RangeStream => streaming!(range::stream),
         Txn => unary!(kv::txn),
-        DeleteRange => unary!(kv::delete),
+        DeleteRange => streaming!(kv::delete),
         Compact => unary!(kv::compact),
         LeaseGrant => unary!(lease::grant),
         LeaseRevoke => unary!(lease::revoke),

@@ -14,12 +14,16 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, future, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, future, stream};
 use muster_api::key::MAX_STORED_KEY;
-use muster_etcd_wire::messages::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget};
+use muster_etcd_wire::messages::{
+    DeleteRangeRequest, DeleteRangeResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder,
+    SortTarget,
+};
 use muster_etcd_wire::{Code, Status};
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::{Call, Reply};
 use crate::model::keys::Span;
@@ -92,9 +96,40 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, S
     }
     let codec = call.codec;
     let pieces = pieces(call, query, &first, &rest, revision, hold)?
-        .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_range(kvs, is_last)));
-    let all = stream::iter([codec.begin_range(first, rest.bytes)?]).map(Ok).chain(pieces);
-    Ok(Reply::Long(all.boxed_local()))
+        .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<RangeResponse>(kvs, is_last)));
+    let beginning = codec.begin_keys(RangeResponse { kvs: Vec::new(), ..first.clone() }, first.kvs, rest.bytes)?;
+    Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces).boxed_local()))
+}
+
+/// Adds the previous values to the `response` of a delete. The caller took its `hold` before the delete.
+pub(super) async fn deleted(
+    call: &Call,
+    DeleteRangeRequest { key, range_end, .. }: DeleteRangeRequest,
+    response: DeleteRangeResponse,
+    hold: Hold,
+) -> Result<Reply, Status> {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision as u64);
+    let query = Query::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
+    let own = query.clone();
+    let read = move |reader: &Reader| own.select(&reader.held(revision - 1)?, None, PIECE);
+    let (first, rest) = call.app.keyspace.read_results(revision, Instant::now() + call.timeout, read).await?;
+    // From here on, an error must not look like that of a call without effect.
+    let applied = |status: Status| {
+        Status::new(
+            Code::Unknown,
+            format!("the keys were deleted, but their values cannot be returned: {}", status.message),
+        )
+    };
+    call.app.gate.allow_read(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
+    if rest.keys == 0 {
+        return call.one(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });
+    }
+    let codec = call.codec;
+    let pieces = pieces(call, query, &first, &rest, revision - 1, hold).map_err(applied)?;
+    let pieces =
+        pieces.map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<DeleteRangeResponse>(kvs, is_last)));
+    let beginning = codec.begin_keys(response, first.kvs, rest.bytes).map_err(applied)?;
+    Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces.map_err(applied)).boxed_local()))
 }
 
 /// `RangeStream`. Only the last response has the header and the count.
@@ -294,7 +329,7 @@ impl Query {
                 bytes += held(&kv);
                 response.kvs.push(kv);
             }
-            if response.kvs.len() / 2 > self.limit() {
+            if response.kvs.len() / 2 > self.limit() || bytes > MAX_AT_ONCE {
                 bytes = keep_first(&mut response);
             }
             Ok(if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) })
@@ -389,7 +424,7 @@ fn held(kv: &KeyValue) -> usize {
 
 fn too_large() -> ReadError {
     ReadError::TooLarge(format!(
-        "a sorted range or a transaction returns at most {} MiB; set a limit",
+        "a sorted range or a transaction returns at most {} MiB; ask for fewer keys, or read them in the order of their keys",
         MAX_AT_ONCE >> 20
     ))
 }

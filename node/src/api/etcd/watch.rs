@@ -2,7 +2,8 @@
 //!
 //! - Responses to create requests come in the order of the requests, and before the events of their watch.
 //! - All events of a revision are in one response, or in fragments with no other response between them.
-//! - Each new revision has a response of its own. Revisions from before the watch began share responses.
+//! - Each new revision has a response of its own. Revisions from before the watch began share responses: up to 1,000
+//!   as in etcd, under the store's revision. A response that is split earlier has the revision of its last event.
 //! - Progress is never ahead of a watch's events, and never behind an event that was sent.
 //! - The stream reads neither requests nor events while responses wait. So a slow client takes little memory.
 //! - All watches share one copy of a long event. Without room for more, a watch waits and catches up from the history.
@@ -178,7 +179,7 @@ impl Watches {
             id,
             Open { keys, start, created: revision, fragments: request.fragment, is_quiet, progress, cancel },
         );
-        let source = Source::new(self.call.clone(), watcher, &request);
+        let source = Source::new(self.call.clone(), watcher, &request, revision);
         let batches =
             stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
         self.batches.push(Abortable::new(batches.boxed_local(), registration));
@@ -190,7 +191,9 @@ impl Watches {
         let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
         let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
         let keys = keys(key, &request.range_end).map_err(|status| status.to_string())?;
-        self.call.app.gate.allow_read(&self.call.caller, &keys).map_err(|denial| Status::from(denial).to_string())?;
+        let Call { app, caller, .. } = &self.call;
+        let allowed = app.gate.require_unexpired(caller).and_then(|()| app.gate.allow_read(caller, &keys));
+        allowed.map_err(|denial| Status::from(denial).to_string())?;
         if Span::of(&keys).is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
@@ -229,7 +232,7 @@ impl Watches {
             self.cancel(WatchResponse { cancel_reason: Status::from(denial).to_string(), ..self.response(id, 0) });
             return Ok(());
         }
-        let (Batch { large, events }, share) = match batch {
+        let (Batch { large, events, is_cut_short }, share) = match batch {
             Ok(batch) => batch,
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
                 self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
@@ -246,11 +249,12 @@ impl Watches {
         self.share = Some(share);
         if let Some(large) = large {
             self.sent = self.sent.max(large.revision);
-            self.large = Some((self.response(id, large.revision.max(created)), large));
+            self.large = Some((self.response(id, large.revision), large));
         }
         let (past, new) = events.split_at(events.partition_point(|(revision, _)| *revision <= created));
-        if !past.is_empty() {
-            self.send_events(self.response(id, created), past, limit);
+        if let Some((last, _)) = past.last() {
+            // Some clients resume after the revision in the header. etcd would not have split the past events here.
+            self.send_events(self.response(id, if is_cut_short { *last } else { created }), past, limit);
         }
         for events in new.chunk_by(|(one, _), (other, _)| one == other) {
             self.send_events(self.response(id, events[0].0), events, limit);

@@ -18,6 +18,8 @@ use crate::model::{Page, Reading, Versioned};
 
 /// `Muster-Node`.
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
+/// `Muster-Cluster`.
+pub(super) const CLUSTER: HeaderName = HeaderName::from_static(muster::CLUSTER);
 const LEADER: HeaderName = HeaderName::from_static(muster::LEADER);
 const REVISION: HeaderName = HeaderName::from_static(muster::REVISION);
 const CREATE_REVISION: HeaderName = HeaderName::from_static(muster::CREATE_REVISION);

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
 use crate::api::AppState;
-use crate::api::admission::Overloaded;
+use crate::api::limits::Overloaded;
 use crate::trace::{self, Phase};
 
 /// 4 KiB suffice for a JSON body with a few short fields.
@@ -49,12 +49,12 @@ pub(super) async fn read(
     if length > limit {
         return Err(ApiError::too_large(limit));
     }
-    let mut share = app.admission.body(request.peer_addr(), length)?;
+    let mut share = app.load.body(request.peer_addr(), length)?;
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
     let _phase = trace::enter(Phase::Receiving);
-    let permit = app.admission.await_client();
+    let permit = app.load.await_client();
     let body = in_time(length, collect(payload, declared, limit, &mut share)).await?;
     permit.resume()?;
     app.metrics.received(body.len());
@@ -143,7 +143,7 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
-    use crate::api::admission::Admission;
+    use crate::api::limits::LoadLimits;
 
     /// Sends a body of `mib` MiB, each after `pause`. Returns whether it was accepted, and after what time.
     async fn send(mib: usize, pause: Duration) -> (bool, Duration) {
@@ -153,7 +153,7 @@ mod tests {
         });
         let mut payload: dev::Payload = dev::Payload::Stream { payload: Box::pin(pieces) };
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
-        let admission = Admission::new(16 << 20);
+        let admission = LoadLimits::new(16 << 20);
         let length = mib << 20;
         let mut share = admission.body(None, length).unwrap();
         let since = tokio::time::Instant::now();

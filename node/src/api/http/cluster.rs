@@ -22,6 +22,7 @@ use super::{answer, body, caller};
 use crate::api::gate::{Denial, Level};
 use crate::api::{AppState, security};
 use crate::service::admin::AdminError;
+use crate::service::backup::{self, BackupOptions};
 
 /// 2^52: JavaScript and Lua hold revisions in floating-point numbers, which are exact up to twice that.
 const MAX_REVISION: u64 = 1 << 52;
@@ -202,6 +203,30 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     Ok(answer::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
 }
 
+/// Finalize a held upgrade.
+///
+/// Raises the cluster version although nodes run with `--hold-version`. The previous release refuses the data afterwards.
+/// Refused with 409 while a member runs an older release.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/upgrade/finalize", tag = "cluster", operation_id = "finalizeUpgrade",
+    params(params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members, description = "Finalized, now or earlier. The response lists the members."),
+        BadRequest, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn finalize_upgrade(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, Nothing {}) = arguments(app, request, payload, &[]).await?;
+    let caller = caller(request);
+    caller.audit("finalize the upgrade", app.admin.finalize_upgrade(&caller.author, timeout)).await?;
+    Ok(answer::ok(&app.admin.members()))
+}
+
 /// Download a backup of both keyspaces.
 ///
 /// If the backup fails after the head of the response, the connection breaks, and the file has no checksum.
@@ -209,6 +234,8 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
     get, path = "/backup", tag = "operation", operation_id = "backup",
     params(
         ("without_ring" = Option<bool>, Query, description = "Leave out the keys of the ring."),
+        ("stale" = Option<bool>, Query,
+            description = "Without a quorum, save what this node can reach, and mark the backup as possibly stale."),
         params::Timeout,
     ),
     responses(
@@ -221,10 +248,10 @@ pub(super) async fn skip(app: &AppState, request: &HttpRequest, payload: Payload
 pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let caller = caller(request);
     let mut query = Query::parse(request.query_string())?;
-    let with_ring = !query.flag("without_ring")?;
+    let options = BackupOptions { with_ring: !query.flag("without_ring")?, allow_stale: query.flag("stale")? };
     let timeout = query.timeout()?;
     query.finish()?;
-    let begun = app.admin.backup(with_ring, timeout);
+    let begun = app.admin.backup(options, timeout);
     let (revision, pieces) = caller.audit("begin a backup", begun).await?;
     app.gate.allow(&caller, Level::Root)?;
     let app = app.clone();
@@ -234,6 +261,9 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
     });
     let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
     answer::revision(response.headers_mut(), revision);
+    if let Some(peer) = muster_listener::peer(request) {
+        peer.allow_pauses(backup::MAX_PAUSE);
+    }
     Ok(response)
 }
 

@@ -12,8 +12,9 @@ use muster_api::quantity::Size;
 use muster_listener::{TooManyStreams, TooMuchUnread};
 
 use super::answer;
-use crate::api::admission::Overloaded;
+use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
+use crate::api::limits::Overloaded;
 use crate::model::users::UserError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
@@ -232,6 +233,16 @@ impl From<KeyError> for ApiError {
             KeyError::Empty | KeyError::Dots | KeyError::NotUtf8 | KeyError::BadEscape => {
                 Self::bad_request(error.to_string())
             }
+        }
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Unauthenticated(why) => Self::new(ErrorCode::Unauthenticated, why),
+            Refusal::Unavailable(error) => error.into(),
+            Refusal::Overloaded(error) => error.into(),
         }
     }
 }

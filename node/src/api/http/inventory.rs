@@ -98,7 +98,7 @@ async fn overview<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, 
 ) -> Result<HttpResponse, ApiError> {
     app.keyspace.has_data()?;
     let readable = app.gate.readable(&caller(request), space)?;
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     muster_listener::lift_answer_limit(request);
     let made = async {
         let turns = if space == Space::Ring { &app.ring_overviews } else { &app.kv_overviews };

@@ -17,10 +17,10 @@ use super::error::ApiError;
 #[cfg(test)]
 use super::openapi::{params, responses::*};
 use super::query::Query;
+use super::routes::Route;
 use super::{answer, body, caller, idempotency, lease};
 use crate::api::AppState;
-use crate::api::admission::WaitPermit;
-use crate::api::gate::Level;
+use crate::api::limits::WaitPermit;
 use crate::model::{
     Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, RetryMark, Versioned, WriteError, Written,
 };
@@ -103,7 +103,7 @@ async fn long_poll(
     timeout: Duration,
 ) -> Result<Reading<Option<Versioned>>, ApiError> {
     let until = Instant::now() + wait;
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     // A node that is behind the client must not report its older value as a change.
     app.keyspace.catch_up(conditions.newest_known(), Instant::now() + timeout).await?;
     let mut is_over = false;
@@ -266,9 +266,7 @@ pub(super) fn wait_permit<'a>(
     freshness: Freshness,
 ) -> Result<Option<WaitPermit<'a>>, ApiError> {
     match freshness.min_revision {
-        Some(revision) if revision > app.keyspace.revision() => {
-            Ok(Some(app.admission.await_others(request.peer_addr())?))
-        }
+        Some(revision) if revision > app.keyspace.revision() => Ok(Some(app.load.await_others(request.peer_addr())?)),
         _ => Ok(None),
     }
 }
@@ -351,9 +349,12 @@ pub(super) async fn write(
     operation: Operation,
     options: Options,
 ) -> Result<Written, ApiError> {
+    // The node may have lost its leader since it admitted the request, while the body was arriving.
     if !app.keyspace.is_in_touch() {
         Box::pin(app.keyspace.await_leader_contact(options.timeout)).await?;
-        Box::pin(super::authenticate(app, request, Level::User)).await?;
+        if let Some((route, _)) = Route::of(request.uri().path()) {
+            Box::pin(super::authenticate(app, request, route)).await?;
+        }
     }
     let origin = options.origin(request, &operation)?;
     app.gate.allow_operation(&caller(request), &operation)?;

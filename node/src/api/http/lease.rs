@@ -139,7 +139,7 @@ pub(super) async fn lock(
     if let LockLease::Given(id) = lease {
         app.gate.allow_leases(&caller(request), Access::Write, vec![id], timeout).await?;
     }
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     let caller = caller(request);
     let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
     let allow =

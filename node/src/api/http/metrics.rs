@@ -6,7 +6,10 @@ use std::time::Duration;
 use actix_web::body::{BodySize, MessageBody};
 use actix_web::http::Method;
 use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
 use muster_common::metrics::{CONTENT_TYPE, Latencies, Page};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::error::ApiError;
 #[cfg(test)]
@@ -26,6 +29,8 @@ pub(in crate::api) struct Metrics {
     series: [Series; SERIES],
     sent_bytes: AtomicU64,
     received_bytes: AtomicU64,
+    /// The last response of `/metrics`, and when the node began to collect it.
+    latest_page: Mutex<Option<(Instant, Bytes)>>,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +42,7 @@ struct Series {
 impl Metrics {
     pub(in crate::api) fn new() -> Self {
         Self {
+            latest_page: Mutex::default(),
             series: std::array::from_fn(|_| Series::default()),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
@@ -99,13 +105,24 @@ impl Metrics {
 ))]
 pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
+    // Anyone may ask, so the node renders one page at a time. All requests that arrived before it was begun share it.
+    let arrived = Instant::now();
+    let mut latest = app.metrics.latest_page.lock().await;
+    let page = match &*latest {
+        Some((begun, page)) if *begun > arrived => page.clone(),
+        _ => latest.insert((Instant::now(), render(app).await)).1.clone(),
+    };
+    Ok(HttpResponse::Ok().content_type(CONTENT_TYPE).body(page))
+}
+
+async fn render(app: &AppState) -> Bytes {
     let mut page = Page::default();
     let version = [(env!("CARGO_PKG_VERSION"), 1)];
     page.gauges("muster_build_info", "Always 1. The label is the version of this node.", "version", version);
     app.metrics.collect(&mut page);
-    let in_flight = app.admission.in_flight();
+    let in_flight = app.load.in_flight();
     page.gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
-    let waiting = app.admission.waiting();
+    let waiting = app.load.waiting();
     page.gauge("muster_http_waiting", "Reads that wait for a revision. They do not count as in flight.", waiting);
     let answers = app.outgoing.budget().used() + app.events.budget().used();
     page.gauge(
@@ -113,7 +130,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         "Bytes of long responses and events that clients have not read yet.",
         answers,
     );
-    let bodies = app.admission.body_bytes();
+    let bodies = app.load.body_bytes();
     page.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
     app.etcd.collect(&mut page);
     page.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failures());
@@ -123,5 +140,5 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     page.process();
     app.admin.collect(&mut page).await;
     layout::collect(app, &mut page).await;
-    Ok(HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode()))
+    page.encode().into()
 }

@@ -13,7 +13,7 @@ mod cluster;
 mod condition;
 mod dashboard;
 mod error;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod gateway;
 mod health;
@@ -44,13 +44,15 @@ use actix_web::web::Payload;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 pub(super) use metrics::Metrics;
+use muster_api::ErrorCode;
 use query::Query;
 use routes::Route;
 pub(super) use survey::Surveys;
+use uuid::Uuid;
 
-use super::AppState;
 use super::gate::{Caller, Level};
 use super::observer::Observer;
+use super::{AppState, admission};
 use crate::model::ReadError;
 
 /// The destination of a request.
@@ -66,12 +68,37 @@ fn only_reads(request: &HttpRequest) -> bool {
 }
 
 /// Identifies the client, checks its level, and stores it in the request.
-async fn authenticate(app: &AppState, request: &HttpRequest, level: Level) -> Result<(), ApiError> {
-    let credentials = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let caller = app.gate.identify(credentials, muster_listener::peer(request).as_deref()).await?;
-    app.gate.allow(&caller, level)?;
+async fn authenticate(app: &AppState, request: &HttpRequest, route: Route) -> Result<(), ApiError> {
+    let caller = app.gate.identify(credentials(request), muster_listener::peer(request).as_deref()).await?;
+    let call = format_args!("{} {}", request.method(), route.template());
+    app.gate.allow_call(&caller, route.level(request.method()), call)?;
     request.extensions_mut().insert(caller);
     Ok(())
+}
+
+fn credentials(request: &HttpRequest) -> Option<&[u8]> {
+    request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes)
+}
+
+/// Refuses a request that names another cluster in `Muster-Cluster`.
+fn check_cluster(app: &AppState, request: &HttpRequest) -> Result<(), ApiError> {
+    let Some(value) = request.headers().get(answer::CLUSTER) else { return Ok(()) };
+    let Ok(wanted) = Uuid::try_parse_ascii(value.as_bytes()) else {
+        return Err(ApiError::bad_request("`Muster-Cluster` must be the id of a cluster, which is a UUID"));
+    };
+    let view = &app.admin.view;
+    match view.cluster_id() {
+        Some(own) if own == wanted => Ok(()),
+        Some(own) if view.replaced().contains(&wanted) => {
+            Err(ApiError::new(ErrorCode::ClusterReplaced, format!("cluster {wanted} was replaced by cluster {own}")))
+        }
+        Some(own) => {
+            Err(ApiError::new(ErrorCode::WrongCluster, format!("this node belongs to cluster {own}, not to {wanted}")))
+        }
+        None => {
+            Err(ReadError::NotReady(format!("this node is in no cluster yet: {}", app.admin.no_leader_reason())).into())
+        }
+    }
 }
 
 /// Checks the level of a request again, after a wait.
@@ -92,30 +119,17 @@ async fn guarded(
     at: At<'_>,
 ) -> Result<HttpResponse, ApiError> {
     let level = at.route.level(request.method());
-    if level != Level::Anyone {
-        app.gate.allow_peer(muster_listener::peer(request).as_deref())?;
-    }
-    if level != Level::Anyone
-        && let Some(peer) = muster_listener::peer(request).filter(|peer| !peer.is_trusted())
-    {
-        app.gate.recognize(request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes), &peer);
-    }
+    check_cluster(app, request)?;
     let is_uninformed = level != Level::Anyone && app.keyspace.has_data().is_err();
-    // A put catches up later, in `kv::write`, so that its body counts against the budget while it waits.
-    let needs_leader = level != Level::Anyone && !only_reads(request) && !matches!(at.route, Route::Login | Route::Key);
-    if matches!(at.route, Route::RingKey | Route::RingKeys) {
-        // The ring works without a leader, and then goes by the users that this node has.
-        app.keyspace.has_data()?;
-    } else if (needs_leader || at.route == Route::Backup) && !app.keyspace.is_in_touch() {
-        let _permit = app.admission.unidentified(muster_listener::peer(request).as_deref())?;
-        Box::pin(app.keyspace.await_leader_contact(Query::timeout_of(request))).await?;
-    }
+    let class = at.route.class(request.method());
+    let peer = muster_listener::peer(request);
+    admission::admit(app, class, peer.as_deref(), credentials(request), || Query::timeout_of(request)).await?;
     // Without users, only the log of changes needs the caller.
     if level == Level::Root
         || at.route == Route::Users
         || (level == Level::User && (app.gate.is_enabled() || app.gate.has_secret()))
     {
-        Box::pin(authenticate(app, request, level)).await?;
+        Box::pin(authenticate(app, request, at.route)).await?;
     }
     // actix copies this future several times for each request, so handlers are boxed. The most frequent one is small.
     let response = match at.route {
@@ -126,11 +140,6 @@ async fn guarded(
     if is_uninformed && only_reads(request) && app.gate.is_enabled() {
         app.keyspace.has_data()?;
         return Err(ReadError::NotReady("this node has just received the users; ask again".to_owned()).into());
-    }
-    let shows_members = matches!(at.route, Route::Members | Route::State | Route::ClusterHealth);
-    let is_root = || muster_listener::peer(request).is_some_and(|peer| peer.is_root());
-    if is_uninformed && shows_members && app.admin.view.roster().has_users() && !is_root() {
-        return Err(ReadError::NotReady("this node has yet to get the users; use another one".to_owned()).into());
     }
     response
 }
@@ -168,7 +177,7 @@ async fn serve(app: &Arc<AppState>, request: &HttpRequest, payload: Payload) -> 
     let call = fmt::from_fn(|f| write!(f, "{} {}", request.method(), route.map_or("", Route::template)));
     let is_timed = route.is_some_and(Route::is_timed) && !has_parameter(request, "wait=");
     let observer = Observer::new(app, call, request.head().peer_addr, is_timed);
-    let answered = match (at, app.admission.request(at.is_some_and(|at| at.route.is_monitoring()))) {
+    let answered = match (at, app.load.request(at.is_some_and(|at| at.route.is_monitoring()))) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
         (Some(at), Ok(_share)) if only_reads(request) && may_wait(request) => {

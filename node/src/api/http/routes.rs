@@ -1,4 +1,4 @@
-//! The table of all HTTP calls. Routing, privileges, the `Allow` header, metrics and `/openapi.json` follow from it.
+//! The table of all HTTP calls. Routing, admission, privileges, the `Allow` header, metrics and `/openapi.json` follow from it.
 //!
 //! To add a call:
 //!
@@ -19,13 +19,14 @@ use super::{
     users, watch,
 };
 use crate::api::AppState;
+use crate::api::admission::CallClass;
 use crate::api::gate::Level;
 
 macro_rules! routes {
     (
         |$app:ident, $request:ident, $payload:ident, $part:ident|
         $($route:ident $path:literal $(with $slashes:ident)? {
-            $($($method:ident)|+ by $level:ident => $module:ident::$handler:ident($($argument:ident),*),)+
+            $($($method:ident)|+ by $level:ident as $class:ident => $module:ident::$handler:ident($($argument:ident),*),)+
         })+
     ) => {
         /// A path of the table.
@@ -57,6 +58,15 @@ macro_rules! routes {
                 }
             }
 
+            /// What a method needs from this node. An unlisted method only gets an error.
+            pub(super) fn class(self, method: &Method) -> CallClass {
+                match (self, method) {
+                    $($((Self::$route, $(&Method::$method)|+) => CallClass::$class,)+)+
+                    _ if self.level(method) == Level::Anyone => CallClass::Health,
+                    _ => CallClass::Local,
+                }
+            }
+
             /// Calls the handler for the method of the request.
             pub(super) fn call<'a>(
                 self,
@@ -85,89 +95,91 @@ macro_rules! routes {
 routes! {
     |app, request, payload, part|
 
-    // For speed, `mod.rs` calls `kv::get` directly.
+    // For speed, `mod.rs` calls `kv::get` directly. A write waits for a leader in `kv::write`, so that its body counts
+    // against the budget meanwhile.
     Key "/kv/{key}" with slashes {
-        GET | HEAD by User => kv::get(app, request, part),
-        PUT | POST by User => kv::put(app, request, payload, part),
-        DELETE by User => kv::delete(app, request, part),
+        GET | HEAD by User as Local => kv::get(app, request, part),
+        PUT | POST by User as Local => kv::put(app, request, payload, part),
+        DELETE by User as Local => kv::delete(app, request, part),
     }
     RingKey "/d/{key}" with slashes {
-        GET | HEAD by User => ring::get(app, request, part),
-        PUT | POST by User => ring::put(app, request, payload, part),
-        DELETE by User => ring::delete(app, request, part),
+        GET | HEAD by User as Ring => ring::get(app, request, part),
+        PUT | POST by User as Ring => ring::put(app, request, payload, part),
+        DELETE by User as Ring => ring::delete(app, request, part),
     }
-    // The gateway checks privileges by the rules of etcd's API.
-    Gateway "/v3/{call}" with slashes { POST by Anyone => gateway::post(app, request, payload, part), }
+    // The gateway admits calls and checks privileges by the rules of etcd's API.
+    Gateway "/v3/{call}" with slashes { POST by Anyone as Health => gateway::post(app, request, payload, part), }
     Keys "/kv" {
-        GET | HEAD by User => kv::list(app, request),
-        DELETE by User => kv::delete_prefix(app, request),
+        GET | HEAD by User as Local => kv::list(app, request),
+        DELETE by User as Write => kv::delete_prefix(app, request),
     }
-    RingKeys "/d" { GET | HEAD by User => ring::list(app, request), }
-    History "/history/{key}" with slashes { GET | HEAD by User => history::get(app, request, part), }
-    Watch "/watch" { GET by User => watch::get(app, request), }
-    Txn "/txn" { POST by User => txn::post(app, request, payload), }
-    Compact "/compact" { POST by Root => history::compact(app, request, payload), }
-    RevisionAt "/revision" { GET | HEAD by User => history::revision(app, request), }
-    PauseRetention "/retention/pause" { POST by User => history::pause(app, request, payload), }
+    RingKeys "/d" { GET | HEAD by User as Ring => ring::list(app, request), }
+    History "/history/{key}" with slashes { GET | HEAD by User as Local => history::get(app, request, part), }
+    Watch "/watch" { GET by User as Local => watch::get(app, request), }
+    Txn "/txn" { POST by User as Write => txn::post(app, request, payload), }
+    Compact "/compact" { POST by Root as Write => history::compact(app, request, payload), }
+    RevisionAt "/revision" { GET | HEAD by User as Local => history::revision(app, request), }
+    PauseRetention "/retention/pause" { POST by User as Write => history::pause(app, request, payload), }
 
     Usage "/usage" {
-        GET | HEAD by User => inventory::usage(app, request),
+        GET | HEAD by User as Local => inventory::usage(app, request),
     }
     Locks "/locks" {
-        GET | HEAD by User => inventory::locks(app, request),
+        GET | HEAD by User as Local => inventory::locks(app, request),
     }
     Leases "/leases" {
-        GET | HEAD by User => inventory::leases(app, request),
-        POST by User => lease::grant(app, request, payload),
+        GET | HEAD by User as Local => inventory::leases(app, request),
+        POST by User as Write => lease::grant(app, request, payload),
     }
-    Renew "/leases/{id}/renew" with slashes { POST by User => lease::renew(app, request, part), }
+    Renew "/leases/{id}/renew" with slashes { POST by User as Write => lease::renew(app, request, part), }
     Lease "/leases/{id}" with slashes {
-        GET | HEAD by User => lease::get(app, request, part),
-        DELETE by User => lease::revoke(app, request, part),
+        GET | HEAD by User as Local => lease::get(app, request, part),
+        DELETE by User as Write => lease::revoke(app, request, part),
     }
     Lock "/locks/{name}" with slashes {
-        GET | HEAD by User => lease::holder(app, request, part),
-        POST by User => lease::lock(app, request, payload, part),
-        DELETE by User => lease::unlock(app, request, part),
+        GET | HEAD by User as Local => lease::holder(app, request, part),
+        POST by User as Write => lease::lock(app, request, payload, part),
+        DELETE by User as Write => lease::unlock(app, request, part),
     }
 
-    Members "/cluster/members" { GET | HEAD by User => cluster::members(app, request), }
-    Leave "/cluster/members/{id}/leave" { POST by Root => cluster::leave(app, request, payload, part), }
-    Remove "/cluster/members/{id}/remove" { POST by Root => cluster::remove(app, request, payload, part), }
-    State "/cluster/state" { GET | HEAD by User => cluster::state(app, request), }
-    Leader "/cluster/leader" { GET | HEAD by User => cluster::leader(app, request), }
-    Transfer "/cluster/leader/transfer" { POST by Root => cluster::transfer(app, request, payload), }
-    Status "/cluster/status" { GET | HEAD by User => cluster::status(app, request), }
+    Members "/cluster/members" { GET | HEAD by User as Members => cluster::members(app, request), }
+    Leave "/cluster/members/{id}/leave" { POST by Root as Write => cluster::leave(app, request, payload, part), }
+    Remove "/cluster/members/{id}/remove" { POST by Root as Write => cluster::remove(app, request, payload, part), }
+    State "/cluster/state" { GET | HEAD by User as Members => cluster::state(app, request), }
+    Leader "/cluster/leader" { GET | HEAD by User as Local => cluster::leader(app, request), }
+    Transfer "/cluster/leader/transfer" { POST by Root as Write => cluster::transfer(app, request, payload), }
+    Status "/cluster/status" { GET | HEAD by User as Local => cluster::status(app, request), }
     ClusterHealth "/cluster/health" {
-        GET | HEAD by User => survey::health(app, request),
+        GET | HEAD by User as Members => survey::health(app, request),
     }
     Traffic "/cluster/traffic" {
-        GET | HEAD by User => survey::traffic(app, request),
+        GET | HEAD by User as Local => survey::traffic(app, request),
     }
-    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User => cluster::safe_to_stop(app, request), }
-    Activity "/cluster/activity" { GET | HEAD by User => cluster::activity(app, request), }
-    Config "/cluster/config" { GET | HEAD by User => cluster::config(app, request), }
-    ConfigValue "/cluster/config/{name}" { PUT by Root => cluster::set_config(app, request, payload, part), }
-    Revision "/cluster/revision" { POST by Root => cluster::skip(app, request, payload), }
-    Ring "/cluster/ring" { GET | HEAD by User => layout::get(app, request), }
-    Forget "/cluster/ring/{id}/forget" with slashes { POST by Root => layout::forget(app, request, payload, part), }
-    Backup "/backup" { GET by Root => cluster::backup(app, request), }
+    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User as Local => cluster::safe_to_stop(app, request), }
+    Activity "/cluster/activity" { GET | HEAD by User as Local => cluster::activity(app, request), }
+    Config "/cluster/config" { GET | HEAD by User as Local => cluster::config(app, request), }
+    ConfigValue "/cluster/config/{name}" { PUT by Root as Write => cluster::set_config(app, request, payload, part), }
+    Revision "/cluster/revision" { POST by Root as Write => cluster::skip(app, request, payload), }
+    Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
+    Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get(app, request), }
+    Forget "/cluster/ring/{id}/forget" with slashes { POST by Root as Write => layout::forget(app, request, payload, part), }
+    Backup "/backup" { GET by Root as Local => cluster::backup(app, request), }
 
     Users "/users" {
-        GET | HEAD by User => users::get(app, request),
-        POST by Root => users::post(app, request, payload),
+        GET | HEAD by User as Local => users::get(app, request),
+        POST by Root as Write => users::post(app, request, payload),
     }
-    Login "/login" { POST by User => users::login(app, request, payload), }
+    Login "/login" { POST by User as Local => users::login(app, request, payload), }
 
-    Version "/version" { GET | HEAD by Anyone => gateway::version(request), }
-    Health "/health" { GET | HEAD by Anyone => gateway::health(app, request), }
-    Live "/livez" { GET | HEAD by Anyone => health::live(request), }
-    LiveCheck "/livez/{check}" { GET | HEAD by Anyone => health::live_check(request), }
-    Ready "/readyz" { GET | HEAD by Anyone => health::ready(app, request), }
-    ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone => health::ready_check(app, request), }
-    Metrics "/metrics" { GET | HEAD by Anyone => metrics::get(app, request), }
-    OpenApi "/openapi.json" { GET | HEAD by Anyone => openapi::get(request), }
-    Dashboard "/" { GET | HEAD by User => dashboard::get(request), }
+    Version "/version" { GET | HEAD by Anyone as Health => gateway::version(request), }
+    Health "/health" { GET | HEAD by Anyone as Health => gateway::health(app, request), }
+    Live "/livez" { GET | HEAD by Anyone as Health => health::live(request), }
+    LiveCheck "/livez/{check}" { GET | HEAD by Anyone as Health => health::live_check(request), }
+    Ready "/readyz" { GET | HEAD by Anyone as Health => health::ready(app, request), }
+    ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone as Health => health::ready_check(app, request), }
+    Metrics "/metrics" { GET | HEAD by Anyone as Health => metrics::get(app, request), }
+    OpenApi "/openapi.json" { GET | HEAD by Anyone as Health => openapi::get(request), }
+    Dashboard "/" { GET | HEAD by User as Local => dashboard::get(request), }
 }
 
 impl Route {

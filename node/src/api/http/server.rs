@@ -4,11 +4,12 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
+use actix_web::http::header::HeaderMap;
 use actix_web::web::{self, Payload, ServiceConfig};
 use muster_listener::{Limits, Site};
 use tokio::net::TcpSocket;
@@ -73,7 +74,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Bound> {
 impl Bound {
     /// Serves on one thread for each core. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: Site, app: AppState) -> io::Result<Running> {
-        let node = (answer::NODE, answer::id(app.admin.view.me()));
+        let node = answer::id(app.admin.view.me());
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
         app.admin.inspector.answer_with(Arc::<AppState>::downgrade(&app));
@@ -93,8 +94,22 @@ impl Bound {
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
         let factor = if alone { 2 } else { 1 };
         let limits = Limits { connections_per_worker: factor * LIMITS.connections_per_worker, ..LIMITS };
-        let site =
-            Site { headers: vec![node], has_users: true, grpc: Some(etcd::grpc::handler(Arc::clone(&app))), ..site };
+        let cluster_id = app.admin.storage.follow_cluster_id();
+        let cluster = OnceLock::new();
+        let add_headers = move |headers: &mut HeaderMap| {
+            headers.insert(answer::NODE, node.clone());
+            // The cluster id never changes once the node has one.
+            if cluster.get().is_none()
+                && let Some(id) = *cluster_id.borrow()
+            {
+                cluster.get_or_init(|| answer::id(id));
+            }
+            if let Some(id) = cluster.get() {
+                headers.insert(answer::CLUSTER, id.clone());
+            }
+        };
+        let grpc = Some(etcd::grpc::handler(Arc::clone(&app)));
+        let site = Site { add_headers: Some(Arc::new(add_headers)), has_users: true, grpc, ..site };
         let server = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
         Ok(Running { app, handle, task: tokio::spawn(server), released })

@@ -55,7 +55,7 @@ impl Surveys {
 ))]
 pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     let health = shared(&app.surveys.health, survey_health(app)).await;
     allow_again(app, request)?;
     Ok(answer::counted(answer::ok(&*health), request, &app.outgoing)?)
@@ -75,7 +75,7 @@ pub(super) async fn traffic(app: &AppState, request: &HttpRequest) -> Result<Htt
     let depth = query.depth(MAX_TRAFFIC_DEPTH)?.unwrap_or(2);
     query.finish()?;
     app.keyspace.has_data()?;
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     let (rows, silent) = &*shared(&app.surveys.traffic, survey_traffic(app)).await;
     let traffic = rows.shown(&caller(request).rights(&app.gate.users())?, depth, silent.clone());
     Ok(answer::counted(answer::ok(&traffic), request, &app.outgoing)?)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! event: progress                          always the first, so that a client knows where the watch begins
-//! data: {"revision":6,"leader":"..."}
+//! data: {"revision":6,"leader":"...","cluster_id":"..."}
 //! id: 6
 //!
 //! event: delete                            no id: another event of revision 7 follows
@@ -54,8 +54,8 @@ const LAST_EVENT_ID: &str = "last-event-id";
 
 /// Watch a key, a prefix or a range.
 ///
-/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision` and `leader`. `id` is a
-/// revision whose events are complete. The stream ends after `compacted` or `error`, which carry an ErrorBody.
+/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and
+/// `cluster_id`. `id` is a revision whose events are complete. The stream ends after `compacted` or `error`, which carry an ErrorBody.
 #[cfg_attr(test, utoipa::path(
     get, path = "/watch", tag = "kv", operation_id = "watch",
     params(
@@ -140,7 +140,7 @@ async fn start(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpRespons
 /// Waits until this node has the revision that the client has `seen`. The client may have it from a deleted cluster, and
 /// its watch would then skip every change up to that revision.
 async fn refuse_future(app: &AppState, request: &HttpRequest, seen: u64, deadline: Instant) -> Result<(), ApiError> {
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     app.keyspace.catch_up(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
@@ -184,7 +184,7 @@ async fn poll(
     previous: bool,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
-    let _permit = app.admission.await_others(request.peer_addr())?;
+    let _permit = app.load.await_others(request.peer_addr())?;
     let mut events = Vec::<json::Event>::new();
     let mut bytes = 0;
     let latest = app.keyspace.revision();
@@ -255,7 +255,8 @@ impl Stream {
         let end = |id: Option<u64>| id.map_or(Bytes::from_static(b"\n"), |id| format!("id: {id}\n\n").into());
         let Some(events) = events else {
             self.progress_at = Instant::now() + self.every;
-            let lines = message("progress", &Progress { revision: progress, leader: keyspace.leader() });
+            let cluster_id = self.app.admin.view.cluster_id();
+            let lines = message("progress", &Progress { revision: progress, leader: keyspace.leader(), cluster_id });
             return Ok(self.app.events.message(self.client, &[lines.into(), end(Some(progress))]));
         };
         let mut parts = Vec::with_capacity(2 * events.len());

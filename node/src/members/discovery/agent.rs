@@ -37,7 +37,7 @@ pub struct Picture {
     pub answering: usize,
     /// The cluster that this node is part of, as it told them.
     pub own: Option<Uuid>,
-    /// Clusters that were recovered as that one.
+    /// The clusters that it replaced. On a restored node without a cluster, those that it is going to replace.
     pub replaced: Vec<Uuid>,
     /// Whether this node has waited for 15 s for a cluster of which no member is registered.
     pub is_deserted: bool,
@@ -82,7 +82,7 @@ impl Picture {
             Standing::Offered => "no cluster yet; this node may found it".to_owned(),
             Standing::Cluster(id) if self.is_deserted => format!(
                 "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
-                 their data is lost for good, start over with an empty cluster: run `muster registry {} --forget {id}` \
+                 their data is lost for good, restore a backup of it, or give it up: run `muster registry {} --forget {id}` \
                  where this node runs",
                 self.command_flags
             ),
@@ -285,6 +285,10 @@ impl Agent {
             (Word::Untried | Word::Silent(_), Word::Said(answer)) => {
                 info!("registered with {url}, which sees this node at {}", answer.observed_ip);
             }
+            // Waiting does not help here, so this is a warning.
+            (before, Word::Silent(reason)) if *before != word && is_about_credentials(reason) => {
+                warn!("registry {url} and this node do not accept each other's credentials ({reason}); trying again");
+            }
             (Word::Untried, Word::Silent(reason)) => {
                 info!("registry {url} does not answer yet ({reason}); trying again")
             }
@@ -293,8 +297,7 @@ impl Agent {
             (Word::Untried | Word::Said(_) | Word::Silent(_), _) => {}
         }
         ears.registries[self.at].1 = word;
-        let mut picture =
-            Picture { replaced: replaced.to_vec(), ..draw(&ears.registries, own, &ears.picture.borrow()) };
+        let mut picture = draw(&ears.registries, own, replaced, &ears.picture.borrow());
         let has_member = own.is_some() || picture.seeds.iter().any(|seed| seed.cluster_id.is_some());
         if matches!(picture.standing, Standing::Cluster(_)) && !has_member {
             picture.is_deserted =
@@ -318,6 +321,11 @@ impl Agent {
     }
 }
 
+/// HTTP libraries hide the type of a TLS error, so this goes by the text.
+fn is_about_credentials(reason: &str) -> bool {
+    ["certificate", "secret", "token", "TLS"].iter().any(|word| reason.contains(word))
+}
+
 fn place(registry: &Registry) -> String {
     let target = registry.endpoint();
     let target = target.split_once("://").map_or(target, |(_, rest)| rest);
@@ -334,7 +342,7 @@ fn reason(error: &Error) -> String {
     }
 }
 
-fn draw(registries: &[Said], own: Option<Uuid>, before: &Picture) -> Picture {
+fn draw(registries: &[Said], own: Option<Uuid>, replaced: &[Uuid], before: &Picture) -> Picture {
     let said = || {
         registries.iter().filter_map(|(_, word)| match word {
             Word::Said(answer) => Some(answer),
@@ -357,12 +365,12 @@ fn draw(registries: &[Said], own: Option<Uuid>, before: &Picture) -> Picture {
         seeds.clone_from(&before.seeds);
     }
     Picture {
-        standing: weigh(registries),
+        standing: weigh(registries, if own.is_none() { replaced } else { &[] }),
         forgotten,
         seeds,
         answering,
         own,
-        replaced: Vec::new(),
+        replaced: replaced.to_vec(),
         is_deserted: false,
         command_flags: before.command_flags.clone(),
     }

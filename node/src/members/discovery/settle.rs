@@ -30,6 +30,9 @@ pub trait Claims {
     /// The id of the cluster that this node began to found, in this life or an earlier one.
     fn unconfirmed(&self) -> impl Future<Output = Option<Uuid>> + Send;
 
+    /// Whether this node may accept the offer to bootstrap now. It may know more than the registries do.
+    fn may_claim(&self) -> impl Future<Output = bool> + Send;
+
     /// Makes the id of a new cluster, writes it down, and returns it.
     fn write_claim(&self) -> impl Future<Output = Result<Uuid, Self::Error>> + Send;
 
@@ -107,7 +110,11 @@ impl Discovery {
                     }
                 },
                 ([], None) if picture.standing == Standing::Offered => {
-                    claims.write_claim().await?;
+                    if claims.may_claim().await {
+                        claims.write_claim().await?;
+                    } else {
+                        let _: Result<_, _> = tokio::time::timeout(AGAIN, pictures.changed()).await;
+                    }
                     continue;
                 }
                 _ => None,
@@ -133,7 +140,7 @@ impl Discovery {
     pub async fn gone(&self, cluster_id: Uuid) {
         let is_unknown = |picture: &Picture| matches!(picture.standing, Standing::Waiting(_) | Standing::Offered);
         let is_gone = |picture: &Picture| match picture.standing {
-            Standing::Waiting(_) | Standing::Offered => picture.forgotten,
+            Standing::Waiting(_) | Standing::Offered => picture.forgotten || picture.replaced.contains(&cluster_id),
             Standing::Cluster(id) => id != cluster_id,
             Standing::Unheard | Standing::Silent(_) | Standing::Conflict(_) => false,
         };

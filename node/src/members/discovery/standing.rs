@@ -42,12 +42,14 @@ pub enum Standing {
     Conflict(Vec<Uuid>),
 }
 
-fn known(answer: &Registered) -> impl Iterator<Item = Uuid> {
-    answer.conflict.iter().copied().chain(answer.cluster_id)
+/// The clusters that a registry knows, apart from the `ignored` ones.
+fn known(answer: &Registered, ignored: &[Uuid]) -> impl Iterator<Item = Uuid> {
+    answer.conflict.iter().copied().chain(answer.cluster_id).filter(|id| !ignored.contains(id))
 }
 
-/// Weighs the words of all registries, the one that decides first.
-pub(super) fn weigh(registries: &[Said]) -> Standing {
+/// Weighs the words of all registries, the one that decides first. A restored node passes its `predecessors`, whose
+/// records it may take over once none of their nodes is registered.
+pub(super) fn weigh(registries: &[Said], predecessors: &[Uuid]) -> Standing {
     let answers = || {
         registries.iter().filter_map(|(url, word)| match word {
             Word::Said(answer) => Some((url, answer)),
@@ -58,7 +60,7 @@ pub(super) fn weigh(registries: &[Said]) -> Standing {
     let mut clusters: BTreeSet<Uuid> =
         answers().flat_map(|(_, answer)| &answer.seeds).filter_map(|seed| seed.cluster_id).collect();
     if let Word::Said(answer) = word {
-        clusters.extend(known(answer));
+        clusters.extend(known(answer, predecessors));
     }
     match clusters.len() {
         0 => {}
@@ -68,7 +70,7 @@ pub(super) fn weigh(registries: &[Said]) -> Standing {
     if registries.iter().any(|(_, word)| *word == Word::Untried) {
         return Standing::Unheard;
     }
-    if let Some((url, id)) = answers().find_map(|(url, answer)| Some((url, known(answer).next()?))) {
+    if let Some((url, id)) = answers().find_map(|(url, answer)| Some((url, known(answer, predecessors).next()?))) {
         return Standing::Waiting(format!(
             "registry {url} has a record of cluster {id}, of which no node is up; if that cluster is gone for good, \
              delete the record there with `muster registry -r {url} --cluster NAME --forget {id}`"
@@ -93,6 +95,10 @@ mod tests {
     use muster_api::registry::Seed;
 
     use super::*;
+
+    fn weigh(registries: &[Said]) -> Standing {
+        super::weigh(registries, &[])
+    }
 
     fn id(n: u128) -> Uuid {
         Uuid::from_u128(n)

@@ -31,6 +31,7 @@ impl Running {
     fn start(dir: &Path) -> Self {
         let http = "127.0.0.1:0".parse().unwrap();
         let flags = Flags {
+            allow_insecure: false,
             allowed_hosts: Vec::new(),
             http,
             data_dir: dir.to_owned(),
@@ -93,6 +94,10 @@ impl Claims for Disk {
         *self.0.lock().unwrap()
     }
 
+    async fn may_claim(&self) -> bool {
+        true
+    }
+
     async fn write_claim(&self) -> Result<Uuid, Self::Error> {
         let id = Uuid::new_v4();
         assert_eq!(self.0.lock().unwrap().replace(id), None, "a claim was standing");
@@ -107,6 +112,7 @@ impl Claims for Disk {
 
 fn registration(expect: u32) -> Registration {
     Registration {
+        restored: false,
         name: "n".to_owned(),
         cluster: "muster".to_owned(),
         http: "0.0.0.0:8050".to_owned(),

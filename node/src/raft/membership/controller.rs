@@ -175,7 +175,8 @@ impl Controller {
                 if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };
             // If two nodes run under one identity, neither is added as long as both run. A member is not removed for
             // that, and nothing that gossip says costs a voter its vote.
-            let may_join = entry.is_none_or(|entry| !entry.duplicate && !card.is_outdated());
+            let may_join = entry.is_none_or(|entry| !entry.duplicate && !card.is_outdated())
+                && card.would_join(settings::restored_from(&cluster.configuration.borrow()));
             let may_learn = !card.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 life,

@@ -212,7 +212,7 @@ fn decode(bytes: &[u8]) -> Result<Marks, Unusable> {
 }
 
 /// For the fuzzer: reads any bytes as the file, also with the right checksum over them.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::raft) fn take_any(bytes: &[u8]) {
     let _: Result<_, _> = decode(bytes);
     if bytes.len() < HEAD {
@@ -227,7 +227,7 @@ pub(in crate::raft) fn take_any(bytes: &[u8]) {
 }
 
 /// For the fuzzer: a file with so many rows.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::raft) fn a_file(rows: u64) -> Vec<u8> {
     encode(&(0..rows).map(|n| (Uuid::from_u128(n.into()), Mark { stamp: n, term: n, index: n })).collect())
 }

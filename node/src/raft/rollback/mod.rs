@@ -24,11 +24,9 @@ mod verdict;
 pub use disqualification::Disqualification;
 pub use guard::Guard;
 pub(super) use guard::{Context, held};
-#[cfg(test)]
-pub(super) use memory::a_file;
-#[cfg(test)]
-pub(super) use memory::take_any;
 pub(super) use memory::{Mark, Memory};
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) use memory::{a_file, take_any};
 pub use verdict::{Others, Registries};
 
 pub use self::core::Eligibility;

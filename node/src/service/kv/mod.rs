@@ -289,15 +289,18 @@ impl Keyspace {
     }
 }
 
-/// Raises the cluster version once this node leads and all nodes know the newest one.
+/// Raises the cluster version once this node leads and all nodes know the newest one, as far as `--hold-version` allows.
 async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
     let mut leadership = view.leadership();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
         if view.version() >= ClusterVersion::NEWEST {
             return;
         }
-        if view.all_know(ClusterVersion::NEWEST) {
-            let raise = ClusterOperation::RaiseVersion(ClusterVersion::NEWEST);
+        // A node that upgrades changes its version and its flag together, so check the flag after the versions.
+        let all_know_newest = view.all_know(ClusterVersion::NEWEST);
+        let target = view.target_version();
+        if all_know_newest && view.version() < target {
+            let raise = ClusterOperation::RaiseVersion(target);
             // Without this time, the first write of an idle cluster could not be reverted by time.
             let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
             // The next turn retries if this fails.

@@ -96,6 +96,11 @@ impl Keyspace {
         self.administer(configure, author, Instant::now() + timeout).await
     }
 
+    /// Raises the cluster version to the newest one, which all nodes must know. Waits like [`Self::write`].
+    pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
+        self.administer(ClusterOperation::RaiseVersion(ClusterVersion::NEWEST), author, Instant::now() + timeout).await
+    }
+
     /// Makes all of these changes or none, waiting like [`Self::write`].
     pub async fn change_users(
         &self,

@@ -1,4 +1,4 @@
-//! Reads all records in the order of their hashes, for a backup. The owners of a slot send a page each:
+//! Reads all records, for a backup. It scans many slots at once, and the owners of a slot send a page each:
 //!
 //! ```text
 //! n1: a b d f, and more ─┬─> a b c d, merged; the next pages begin after d
@@ -9,7 +9,7 @@
 //! - The scan asks the other live owners too, because a write with `w=one` may be only there.
 //! - Its position is a hash and a key, so it continues after a move or a split.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{Layout, NodeNumber, Record};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::RingShared;
@@ -24,11 +26,15 @@ use super::wire::{RingAnswer, RingCall, RingError};
 use crate::storage::ring::{Hashes, RingKey};
 use crate::storage::state::StateError;
 
-/// 256 KiB. A scan has one page of each owner in flight, which leaves most of their time to requests.
+/// 256 KiB.
 const PAGE_BYTES: usize = 256 << 10;
+/// The pages in flight are expected to hold 1 MiB together, which leaves most of the owners' time to requests.
+const WINDOW_BYTES: usize = 1 << 20;
+/// With this many pages in flight, 1,024 small slots take about 20 round trips.
+const MAX_IN_FLIGHT: usize = 64;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A slot may lack its majority for this long, for example while a node restarts.
-const PATIENCE: Duration = Duration::from_secs(30);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Keys with their records.
@@ -36,64 +42,139 @@ type Records = Vec<(Bytes, Record)>;
 
 /// A scan of the whole ring.
 pub(crate) struct RingScan {
-    shared: Arc<RingShared>,
-    /// A hash in the slot of the next page; `None`: the scan is complete.
-    hash: Option<u64>,
+    reader: Arc<PageReader>,
+    /// The parts of the ring for which no page has been requested yet.
+    cursors: VecDeque<Cursor>,
+    /// Each page is read by a task, so a consumer that pauses lets no call time out.
+    in_flight: JoinSet<Result<Page, RingError>>,
+    /// How many pages may be in flight.
+    window: usize,
+    is_stale: bool,
+    missing_slots: u64,
+}
+
+/// The rest of a range of hashes that was one slot when the scan began.
+#[derive(Clone)]
+struct Cursor {
+    /// A hash in the slot of the next page.
+    hash: u64,
     /// The last key of that slot that the scan has returned.
     after: Option<Bytes>,
+    /// The first hash after the range; `None` for the last range.
+    end: Option<u64>,
+}
+
+struct Page {
+    records: Records,
+    /// `None`: the range is complete.
+    rest: Option<Cursor>,
+    /// The number of owners that have answered.
+    copies: usize,
+    has_majority: bool,
+}
+
+struct PageReader {
+    shared: Arc<RingShared>,
+    allow_stale: bool,
     /// The owners that have failed. The scan asks them again only when it needs them.
-    silent: BTreeSet<NodeNumber>,
+    silent: Mutex<BTreeSet<NodeNumber>>,
 }
 
 impl RingScan {
-    pub(super) fn new(shared: Arc<RingShared>) -> Self {
-        let hash = (!shared.layout().slots.is_empty()).then_some(0);
-        Self { shared, hash, after: None, silent: BTreeSet::new() }
+    /// With `allow_stale`, the scan takes what it can get of a slot that has no majority.
+    pub(super) fn new(shared: Arc<RingShared>, allow_stale: bool) -> Self {
+        let layout = shared.layout();
+        let ranges = (0..layout.slots.len()).map(|at| layout.hashes(at));
+        Self {
+            reader: Arc::new(PageReader { shared, allow_stale, silent: Mutex::default() }),
+            cursors: ranges.map(|(hash, end)| Cursor { hash, after: None, end }).collect(),
+            in_flight: JoinSet::new(),
+            window: WINDOW_BYTES / PAGE_BYTES,
+            is_stale: false,
+            missing_slots: 0,
+        }
     }
 
-    /// The next records, including deletes. A page may be empty. `None`: there are no more.
+    /// Returns the next records, including deletes, in no particular order. A page may be empty. `None`: there are no more.
     pub(crate) async fn next_page(&mut self) -> Result<Option<Records>, RingError> {
-        let Some(hash) = self.hash else { return Ok(None) };
-        let deadline = Instant::now() + PATIENCE;
+        while self.in_flight.len() < self.window
+            && let Some(cursor) = self.cursors.pop_front()
+        {
+            let reader = self.reader.clone();
+            self.in_flight.spawn(async move { reader.read(cursor).await });
+        }
+        let Some(page) = self.in_flight.join_next().await else { return Ok(None) };
+        let page = page.map_err(|error| RingError::NotReady(error.to_string()))??;
+        if let Some(rest) = page.rest {
+            self.cursors.push_front(rest);
+        }
+        self.is_stale |= !page.has_majority;
+        self.missing_slots += u64::from(page.copies == 0);
+        // Hashes spread the keys evenly, so the next pages are about as large as this one.
+        let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.size()).sum();
+        self.window = (WINDOW_BYTES / bytes.max(1)).clamp(1, MAX_IN_FLIGHT).min(self.window + 1);
+        Ok(Some(page.records))
+    }
+
+    /// Whether any page so far came from fewer owners than a majority.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    /// The number of slots that the scan has skipped so far, because none of their owners answered.
+    pub(crate) fn missing_slots(&self) -> u64 {
+        self.missing_slots
+    }
+}
+
+impl PageReader {
+    async fn read(&self, cursor: Cursor) -> Result<Page, RingError> {
+        let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
             let layout = self.shared.layout();
-            let at = layout.slot_of(hash);
-            let pages = self.ask_owners(&layout, at).await;
-            if pages.len() >= majority(layout.slots[at].readers().len()) {
-                let (records, end) = merge(&layout, pages);
-                self.hash = end.as_ref().map(RingKey::hash).or(layout.hashes(at).1);
-                self.after = end.as_ref().map(RingKey::name);
-                return Ok(Some(records));
+            let at = layout.slot_of(cursor.hash);
+            let (pages, is_moving) = self.ask_owners(&layout, at, &cursor).await;
+            let copies = pages.len();
+            let has_majority = copies >= majority(layout.slots[at].readers().len());
+            let is_late = Instant::now() >= deadline;
+            if has_majority || self.allow_stale && (!is_moving || is_late) {
+                let (records, last) = merge(&layout, pages);
+                // The slot may have been split, so that the range continues in the next one.
+                let hash = last.as_ref().map(RingKey::hash).or(layout.hashes(at).1);
+                let hash = hash.filter(|hash| cursor.end.is_none_or(|end| *hash < end));
+                let rest = hash.map(|hash| Cursor { hash, after: last.as_ref().map(RingKey::name), end: cursor.end });
+                return Ok(Page { records, rest, copies, has_majority });
             }
-            if Instant::now() >= deadline {
+            if is_late {
                 return Err(RingError::TooFew(format!("no majority of the owners of slot {at} has answered")));
             }
-            self.silent.clear();
+            self.silent.lock().clear();
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Returns the page of each owner that has answered, and whether that owner has more.
-    async fn ask_owners(&mut self, layout: &Layout, at: usize) -> Vec<(Records, bool)> {
+    /// Returns the page of each owner that has answered, and whether that owner has more. Also returns whether an owner
+    /// knows a later epoch of the slot.
+    async fn ask_owners(&self, layout: &Layout, at: usize, cursor: &Cursor) -> (Vec<(Records, bool)>, bool) {
         let mut owners = layout.slots[at].readers().to_vec();
-        owners.retain(|owner| !self.silent.contains(owner));
-        let answers = join_all(owners.iter().map(|owner| self.ask(layout, at, *owner))).await;
+        owners.retain(|owner| !self.silent.lock().contains(owner));
+        let answers = join_all(owners.iter().map(|owner| self.ask(layout, at, *owner, cursor.after.clone()))).await;
         let mut pages = Vec::new();
+        let mut is_moving = false;
         for (owner, answer) in owners.into_iter().zip(answers) {
             match answer {
                 Some(RingAnswer::Page { records, more }) => pages.push((records, more)),
-                Some(RingAnswer::Later) => {}
-                _ => self.silent.extend([owner]),
+                Some(RingAnswer::Later) => is_moving = true,
+                _ => self.silent.lock().extend([owner]),
             }
         }
-        pages
+        (pages, is_moving)
     }
 
-    async fn ask(&self, layout: &Layout, at: usize, owner: NodeNumber) -> Option<RingAnswer> {
+    async fn ask(&self, layout: &Layout, at: usize, owner: NodeNumber, after: Option<Bytes>) -> Option<RingAnswer> {
         let id = self.shared.live_id(layout, owner)?;
         let epoch = layout.slots[at].epoch;
         let hashes = layout.hashes(at);
-        let after = self.after.clone();
         if id == self.shared.me {
             return timeout(PAGE_TIMEOUT, page(&self.shared, epoch, hashes, after)).await.ok()?.ok();
         }

@@ -161,17 +161,22 @@ impl Ring {
         Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
 
-    /// Begins to read all records. It fails at once if some are certainly out of reach.
-    pub(crate) async fn scan(&self) -> Result<RingScan, RingError> {
-        self.planner.find_ring().await?;
+    /// Begins to read all records. Unless `allow_stale` is set, it fails at once if a slot certainly has no majority.
+    pub(crate) async fn scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
+        // Without a leader, this node cannot learn of a ring that it does not know yet.
+        if !allow_stale || self.shared.view.leader().is_some() {
+            self.planner.find_ring().await?;
+        }
         let layout = self.layout();
         if !layout.slots.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
             return Err(RingError::NotReady("not all nodes run release 3.8 or later".to_owned()));
         }
         let is_alive = |node| self.live_id(&layout, node).is_some();
         match layout.slots.iter().filter(|slot| slot.spare(is_alive).is_none()).count() {
-            0 => Ok(RingScan::new(self.shared.clone())),
-            lost => Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", layout.slots.len()))),
+            lost @ 1.. if !allow_stale => {
+                Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", layout.slots.len())))
+            }
+            _ => Ok(RingScan::new(self.shared.clone(), allow_stale)),
         }
     }
 

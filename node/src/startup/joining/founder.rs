@@ -1,7 +1,7 @@
 //! Which node founds the cluster where there is no registry. The nodes agree on it through their metadata in gossip.
 //!
 //! ```text
-//! enough nodes are there      --> each supports the one with the lowest id: on its disk first, then in its metadata
+//! enough nodes are there      --> each supports the one with the lowest rank: on its disk first, then in its metadata
 //! enough nodes support one    --> that one founds the cluster, and lets the others in
 //! ```
 //!
@@ -9,8 +9,8 @@
 //!
 //! - A founder has the support of more than half of the addresses that `--join` names. All nodes name the same ones.
 //! - A node supports one other at a time. It turns to another only when the former one supports another itself.
-//! - A node that has supported another never founds a cluster: it turns to lower ids only, and never supports a higher
-//!   one than its own.
+//! - A node that has supported another never founds a cluster: it turns to lower ranks only, and never supports a
+//!   higher one than its own. Restored nodes rank below empty ones, and the id breaks ties.
 //!
 //! The price is that the others wait for a node that was supported and then died. It may have founded the cluster.
 
@@ -27,6 +27,8 @@ pub(super) struct Electorate {
     pub(super) vote: FounderVote,
     /// The votes of the others that are alive and have no cluster.
     pub(super) others: BTreeMap<Uuid, FounderVote>,
+    /// The nodes that were restored from a backup.
+    pub(super) restored: BTreeSet<Uuid>,
     /// The node that answers at each address of `--join`.
     pub(super) named: Vec<Option<Uuid>>,
     /// Without `--bootstrap-expect`, all named nodes and this one found the cluster together.
@@ -47,14 +49,23 @@ pub(super) enum Next {
 impl Electorate {
     pub(super) fn next(&self) -> Next {
         let nodes = self.nodes();
-        let Some(first) = nodes.keys().next().copied() else { return Next::Wait };
+        let Some(first) = nodes.keys().copied().min_by_key(|id| self.rank(*id)) else { return Next::Wait };
         let supporters = || nodes.iter().filter(|(_, vote)| vote.supports == Some(self.me)).map(|(id, _)| *id);
         match self.vote.supports {
             None if self.is_enough(&nodes.keys().copied().collect()) => Next::Support(first),
+            // However much support an empty node has, it gives way to a restored node.
+            Some(own) if own == self.me && self.restored.contains(&first) && !self.restored.contains(&own) => {
+                Next::Support(first)
+            }
             Some(own) if own == self.me && self.is_enough(&supporters().collect()) => Next::Found,
-            Some(former) if first < former && self.has_withdrawn(former) => Next::Support(first),
+            Some(former) if self.rank(first) < self.rank(former) && self.has_withdrawn(former) => Next::Support(first),
             None | Some(_) => Next::Wait,
         }
+    }
+
+    /// The node with the lowest rank is the best founder.
+    fn rank(&self, id: Uuid) -> (bool, Uuid) {
+        (!self.restored.contains(&id), id)
     }
 
     /// The nodes that could found the cluster with this one.
@@ -98,7 +109,10 @@ impl Electorate {
             .map(|(address, _)| address.as_str())
             .collect();
         if !silent.is_empty() {
-            text += &format!("; no node answers at {} (--join takes peer ports, 8051 by default)", silent.join(", "));
+            text += &format!(
+                "; no node answers at {} (--join takes peer ports, 8051 by default; all nodes need the same --secret and --cluster)",
+                silent.join(", ")
+            );
         }
         if let Some((id, vote)) = self.others.iter().find(|(_, vote)| vote.expects != self.vote.expects) {
             text +=
@@ -155,6 +169,7 @@ mod tests {
                     .map(|n| (n == node || self.seen[node].contains_key(&id(n))).then_some(id(n)))
                     .collect(),
                 needs_all: self.needs_all,
+                restored: BTreeSet::new(),
             };
             match electorate.next() {
                 Next::Wait => {}
@@ -211,6 +226,7 @@ mod tests {
             others: BTreeMap::from([(id(2), vote), (id(0), vote)]),
             named: vec![Some(id(1)), Some(id(2)), None],
             needs_all: true,
+            restored: BTreeSet::new(),
         };
         assert_eq!(electorate.next(), Next::Wait, "the third named node is missing");
         let addresses = ["n1:8051", "n2:8051", "n3:8050"].map(str::to_owned);
@@ -232,8 +248,25 @@ mod tests {
             others: BTreeMap::from([(id(2), vote)]),
             named: vec![Some(id(1)), Some(id(2))],
             needs_all: false,
+            restored: BTreeSet::new(),
         };
         assert_eq!(electorate.next(), Next::Wait);
         assert!(electorate.waits_for(&[]).contains("was chosen to found the cluster"));
+    }
+
+    #[test]
+    fn a_restored_node_wins_even_over_an_empty_node_with_enough_support() {
+        let vote = |supports| FounderVote { expects: 2, supports };
+        let next = |me, own, restored: &[Uuid]| {
+            let mut others = BTreeMap::from([(id(1), vote(own)), (id(2), vote(own)), (id(3), vote(None))]);
+            others.remove(&me);
+            let named = vec![Some(id(1)), Some(id(2)), Some(id(3))];
+            let restored = restored.iter().copied().collect();
+            Electorate { me, vote: vote(own), others, restored, named, needs_all: false }.next()
+        };
+        assert_eq!(next(id(1), None, &[id(3)]), Next::Support(id(3)));
+        assert_eq!(next(id(3), None, &[id(2), id(3)]), Next::Support(id(2)));
+        assert_eq!(next(id(1), Some(id(1)), &[]), Next::Found);
+        assert_eq!(next(id(1), Some(id(1)), &[id(3)]), Next::Support(id(3)));
     }
 }

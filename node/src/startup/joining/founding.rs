@@ -1,7 +1,6 @@
 //! Founds the cluster, or waits until another node has done so and admits this one.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use log::{info, warn};
 use muster_cluster::world;
-use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -17,9 +15,11 @@ use uuid::Uuid;
 use super::Joining;
 use super::founder::{Electorate, Next};
 use crate::members::discovery::{Claims, Settled};
+use crate::members::restored::Restored;
 use crate::members::roster::{FounderVote, Roster};
 use crate::model::{Author, settings};
 use crate::startup::StartError;
+use crate::storage::in_place;
 
 /// The time-out for writing the founder's flags into the new cluster.
 const SEEDING: Duration = Duration::from_secs(5);
@@ -31,13 +31,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ROOM: Duration = Duration::from_millis(500);
 
 impl Joining {
-    /// Returns only with an error.
-    pub(super) async fn settle(&self) -> Result<Infallible, StartError> {
-        if let Some(id) = self.to_found().await? {
-            self.bootstrap(id).await?;
+    /// Returns only if this node has to restart, because it bootstraps the cluster with its restored data.
+    pub(super) async fn settle(&self) -> Result<(), StartError> {
+        let dir = self.context.flags.data_dir.clone();
+        let failed = |cause| StartError::Restored { dir: dir.clone(), cause };
+        match (self.decide().await?, &self.context.restored) {
+            (Some(id), Some(restored)) => {
+                info!("bootstrapping cluster {id} with the restored data; the node restarts to open it");
+                return in_place(|| Restored { cluster_id: Some(id), ..restored.clone() }.write(&dir)).map_err(failed);
+            }
+            (Some(id), None) => self.bootstrap(id).await?,
+            (None, Some(_)) => {
+                info!("another node has bootstrapped the cluster from the same backup; deleting this node's copy");
+                in_place(|| Restored::discard(&dir)).map_err(failed)?;
+            }
+            (None, None) => {}
         }
         self.waits_for.send_replace(None);
         std::future::pending().await
+    }
+
+    /// Like [`Self::to_found`], but a restored node withdraws from the bootstrap while it has a conflict.
+    async fn decide(&self) -> Result<Option<Uuid>, StartError> {
+        let mut joined = self.storage.follow_cluster_id();
+        loop {
+            let conflict = tokio::select! {
+                biased;
+                conflict = self.wait_for_conflict() => conflict,
+                cluster = self.to_found() => return cluster,
+            };
+            warn!("{conflict}");
+            self.waits_for.send_replace(Some(conflict.to_string()));
+            self.gossip.own.send_modify(|own| own.founder_vote = None);
+            tokio::select! {
+                _ = joined.wait_for(Option::is_some) => return Ok(None),
+                () = self.wait_out(conflict) => self.waits_for.send_replace(None),
+            };
+        }
     }
 
     /// The cluster that this node has to found. `None`: it belongs to one.
@@ -97,6 +127,10 @@ impl Joining {
             }
             if names_peers && !was_chosen {
                 self.chosen_as_founder().await?;
+            } else if claimed.is_none() {
+                while !self.may_claim().await {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
             }
             Ok::<(), StartError>(())
         };
@@ -139,6 +173,7 @@ impl Joining {
                 me,
                 vote: FounderVote { expects: flags.bootstrap_expect.map_or(together, NonZeroU32::get), supports },
                 others: others.filter_map(|(id, member)| Some((*id, member.card.founder_vote?))).collect(),
+                restored: roster.members.iter().filter(|(_, it)| it.card.backup.is_some()).map(|(id, _)| *id).collect(),
                 needs_all: flags.bootstrap_expect.is_none(),
                 named: named.clone(),
             };
@@ -147,13 +182,16 @@ impl Joining {
                 self.wait_for("waiting for the cluster of a peer to let this node in".to_owned());
             } else {
                 match electorate.next() {
-                    Next::Found => return Ok(()),
-                    Next::Support(founder) => {
+                    Next::Found if self.may_claim().await => return Ok(()),
+                    Next::Support(founder) if self.is_unobstructed(self.find_obstacle().await) => {
                         self.context.with_identity(move |identity| identity.set_supports(founder)).await?;
                         supports = Some(founder);
                         continue;
                     }
-                    Next::Wait => self.wait_for(electorate.waits_for(&flags.join)),
+                    Next::Found | Next::Support(_) => {}
+                    Next::Wait => {
+                        self.wait_for(self.find_restored_peer().unwrap_or_else(|| electorate.waits_for(&flags.join)));
+                    }
                 }
             }
             let _: Result<_, _> = timeout(POLL_INTERVAL, members.changed()).await;
@@ -164,16 +202,19 @@ impl Joining {
     async fn look_up(&self, named: &mut [Option<Uuid>], roster: &Roster) {
         let me = self.gossip.cluster.id();
         let lives = |id: Uuid| id == me || roster.members.get(&id).is_some_and(|member| member.state.is_live());
-        let look = named.iter().zip(&self.context.flags.join).map(|(id, address)| async move {
-            if let Some(id) = id.filter(|id| lives(*id)) {
-                return Some(id);
-            }
-            let found = timeout(PEERS, lookup_host(address)).await.ok()?.ok()?;
-            let ids = join_all(found.map(|address| self.replication.peers.id_at(address))).await;
-            ids.into_iter().flatten().next()
-        });
-        let found = join_all(look).await;
-        named.copy_from_slice(&found);
+        let found = join_all(self.context.flags.join.iter().map(|address| self.contact(address))).await;
+        let alone = found.iter().filter(|contacts| contacts.len() == 1);
+        let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
+        for (id, contacts) in named.iter_mut().zip(&found) {
+            // The name of a headless Service stands for many nodes. All nodes must count the same one of them.
+            let best = contacts.iter().map(|contact| contact.id).min_by_key(|id| (!named_alone.contains(id), *id));
+            *id = best.or(id.filter(|id| lives(*id)));
+        }
+    }
+
+    /// Reports an obstacle, if there is one.
+    fn is_unobstructed(&self, obstacle: Option<String>) -> bool {
+        obstacle.map(|why| self.wait_for(why)).is_none()
     }
 
     /// Reports in the log and in `/readyz` why this node is waiting.
@@ -204,6 +245,7 @@ impl Joining {
         let values = [
             (settings::VOTERS, self.context.flags.voters.to_string()),
             (settings::REPLACE_AFTER, self.context.flags.replace_after.to_string()),
+            (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
         ];
         for (name, value) in values {
             // It was written before a crash, and may have changed since.
@@ -236,6 +278,22 @@ impl Claims for Joining {
 
     async fn unconfirmed(&self) -> Option<Uuid> {
         self.context.with_identity(|identity| identity.founding()).await
+    }
+
+    async fn may_claim(&self) -> bool {
+        // A registry that has lost its record must not turn the former members of a cluster into an empty one.
+        if let Some(discovery) = &self.context.discovery
+            && !discovery.picture().borrow().forgotten
+            && self.context.with_identity(|identity| identity.joins()).await
+        {
+            self.wait_for(format!(
+                "waiting for the cluster that this node belonged to, although the registry does not know it. Start its \
+                 nodes. Only if their data is lost for good, run `muster registry {} --forget`",
+                discovery.picture().borrow().command_flags
+            ));
+            return false;
+        }
+        self.is_unobstructed(self.find_obstacle().await.or_else(|| self.find_restored_peer()))
     }
 
     async fn write_claim(&self) -> Result<Uuid, StartError> {

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use crate::members::roster::Roster;
+use crate::model::backup::BackupId;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
@@ -25,6 +26,8 @@ pub(super) struct PeerServices {
     pub(super) ring: Arc<Ring>,
     pub(super) inspector: Arc<Inspector>,
     pub(super) members: watch::Receiver<Arc<Roster>>,
+    /// The file that this node has restored, if it started without a cluster.
+    pub(super) backup: Option<BackupId>,
 }
 
 /// Serves each connection on a task of its own, until gossip has ended.
@@ -43,7 +46,7 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
 }
 
 async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
-    let PeerServices { storage, replication, ring, inspector, mut members } = services;
+    let PeerServices { storage, replication, ring, inspector, mut members, backup } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
     let why_refused = |roster: &Roster| replication.view.why_too_old(from, &roster.members.get(&from)?.card);
     let refusal = why_refused(&members.borrow());
@@ -51,7 +54,13 @@ async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStr
         return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
     }
     // The leader of a cluster admits a new node by connecting to it.
+    let has_other_data =
+        backup.is_some() && members.borrow().members.get(&from).and_then(|it| it.card.backup) != backup;
     let joined = match (storage.cluster_id(), hello.cluster_id) {
+        (None, Some(_)) if has_other_data => {
+            let why = "it was restored from a backup, and joins only a cluster that was restored from the same file";
+            return greeting::answer(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+        }
         (None, Some(theirs)) => storage.set_cluster_id(theirs),
         _ => Ok(()),
     };

@@ -2,6 +2,7 @@
 //!
 //! 1. The data dir names its cluster.
 //! 2. Or the node founds a cluster: the registries choose a founder, or the nodes do (`founder`), or it is alone.
+//!    A restored node wins over empty ones, and `obstacles` lists what holds any node back.
 //! 3. Or the leader of a cluster admits the node by connecting to it (`incoming`).
 //!
 //! Before it has heard from other members, a node cannot know whether its disk is an old copy. So it also tells the
@@ -11,9 +12,9 @@ mod events;
 mod founder;
 mod founding;
 mod incoming;
+mod obstacles;
 mod others;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::members::context::Context;
 use crate::members::gossip::Gossip;
+use crate::model::settings;
 use crate::raft::Replication;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
@@ -50,12 +52,17 @@ impl Joining {
             ring: self.ring.clone(),
             inspector,
             members: self.gossip.members.clone(),
+            backup: self.context.restored.as_ref().map(|restored| restored.backup),
         };
         tokio::spawn(incoming::accept(services, incoming));
     }
 
-    /// Founds or joins the cluster if there is none on the disk. Returns only when the node has to stop.
-    pub async fn run(&self) -> StartError {
+    /// Founds or joins the cluster if there is none on the disk. Returns `Ok` only if the node has to restart with its
+    /// restored data.
+    ///
+    /// # Errors
+    /// When the disk fails, the flags can never lead to a cluster, or gossip has ended.
+    pub async fn run(&self) -> Result<(), StartError> {
         let cluster = &self.gossip.cluster;
         let informing = async {
             tokio::join!(
@@ -65,21 +72,26 @@ impl Joining {
                 self.inform_guard(),
                 self.tell_replaced_clusters(),
                 self.tell_cluster_id(),
+                self.tell_backup(),
                 self.gossip.publish(),
                 self.gossip.follow_address(&self.context),
             )
         };
-        let ended: Result<Infallible, StartError> = tokio::select! {
-            never = self.settle() => never,
+        tokio::select! {
+            settled = self.settle() => settled,
             // A defect has ended it. The others believe that this node has failed, and it must not go on without
             // knowing.
             () = cluster.stopped() => Err(StartError::GossipEnded),
             _ = informing => std::future::pending().await,
-        };
-        match ended {
-            Err(error) => error,
-            Ok(never) => match never {},
         }
+    }
+
+    /// Tells the others which file the cluster was restored from, so that nodes with the same file join it.
+    async fn tell_backup(&self) {
+        let mut configuration = self.replication.view.configuration();
+        let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());
+        let Ok(backup) = restored.await.map(|now| settings::restored_from(&now)) else { return };
+        self.gossip.own.send_modify(|own| own.backup = backup);
     }
 
     /// Tells the others and the registries once this node belongs to a cluster.

@@ -69,7 +69,11 @@ impl Joining {
 
     /// The addresses that `--join` names, except this node's own.
     async fn named_by_join(&self) -> Vec<String> {
-        let own = self.gossip.cluster.view().member(self.gossip.cluster.id()).map(|member| member.address);
+        // Gossip lists this node only a moment after its start.
+        let me = self.gossip.cluster.id();
+        let mut views = self.gossip.cluster.members();
+        let view = views.wait_for(|view| view.member(me).is_some()).await.map(|view| view.clone());
+        let own = view.ok().and_then(|view| Some(view.member(me)?.address));
         let is_own = |address: &SocketAddr| {
             own.is_some_and(|own| *address == own || (address.port() == own.port() && route::is_own(address.ip())))
         };

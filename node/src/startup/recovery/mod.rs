@@ -12,7 +12,7 @@
 //! The survivor continues with **a new cluster id and a new node id**. Nodes of different clusters never exchange an
 //! entry or a vote. So no old disk can take part in the new cluster, not even a copy of the survivor's own.
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod note;
 mod report;

@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::model::settings;
 use crate::raft::offline::{Continuation, SKIPPED_REVISIONS};
 use crate::storage::{Position, json_file};
 
@@ -72,19 +73,19 @@ impl Note {
 
     /// The entries to add to the log.
     pub(super) fn continuation(&self) -> Continuation {
+        let note = format!("{} {} {}", self.began, self.revision, self.index);
         Continuation {
             node: self.node,
             name: self.name.clone(),
             at: Position { term: self.term, index: self.index },
-            replaced: Some(self.from),
             skipped: SKIPPED_REVISIONS,
-            note: format!("{} {} {}", self.began, self.revision, self.index),
+            settings: vec![(settings::replaced(self.from), note)],
         }
     }
 }
 
 /// Fuzzing: reads any bytes as a note, as they are and with the right checksum.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
     let read = |bytes: &[u8]| {
         fs::write(dir.join(FILE), bytes).unwrap();
@@ -108,7 +109,7 @@ pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
 }
 
 /// Fuzzing: the file of a note.
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn a_file() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let [from, to, node] = [1, 2, 3].map(Uuid::from_u128);

@@ -1,15 +1,15 @@
-//! `muster-node restore`: makes the data dir of a new cluster's only voter from a backup.
+//! `muster-node restore`: fills a data directory from a backup.
 //!
 //! ```text
-//! verify the checksum ──> DIR/restoring ──> load /kv and the ring ──> continue as after a recovery ──> remove DIR/restoring
+//! verify the checksum ──> create DIR/restoring ──> load /kv and the ring ──> make this node the only voter ──> describe the data
 //! ```
 //!
-//! A node does not start while the marker exists, and the next restore begins anew. So a stream is verified while it is
-//! loaded.
+//! The data then [waits for the bootstrap](crate::members::restored). A node does not start while the marker is empty, and
+//! the next restore begins anew. So a stream can be verified while it is loaded.
 
 mod bolt;
 mod etcd;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod ring;
 
@@ -20,13 +20,14 @@ use std::path::Path;
 use muster_api::backup::{FORMAT, Summary, read_format};
 use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::world;
-use muster_common::checksum::Verifier;
+use muster_common::checksum::{Verified, Verifier};
 use muster_common::progress::Progress;
 
 use self::bolt::Bolt;
-use crate::flags::Flags;
+use crate::flags::{Flags, Restore};
 use crate::members::identity::Identity;
-use crate::model::backup::Item;
+use crate::members::restored::{self, MARKER, Restored};
+use crate::model::backup::{BackupId, Item};
 use crate::model::{settings, users};
 use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
@@ -38,7 +39,6 @@ pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data dir, because the la
     run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost its majority, see \
     \"From a data dir\" in docs/operations/from-etcd.md";
 
-const MARKER: &str = "restoring";
 /// The start of 2026, in seconds since 1970.
 const EPOCH: u64 = 1_767_225_600;
 /// More revisions than a cluster assigns in a second, on average.
@@ -53,12 +53,16 @@ pub struct RestoreError(String);
 
 enum Source {
     Backup { file: Box<BufReader<Verifier<Box<dyn Read>>>>, has_ring: bool },
-    Etcd(Bolt<File>),
+    Etcd(Bolt<File>, Verified),
 }
 
-/// Whether a restore has begun in a data dir and has not ended.
-pub fn is_unfinished(dir: &Path) -> bool {
-    dir.join(MARKER).exists()
+/// What a file turned out to contain.
+struct Content {
+    /// For people.
+    description: String,
+    checksum: u64,
+    /// Whether its cluster had a secret or keys.
+    is_secured: bool,
 }
 
 /// Whether etcd has used a folder as its data dir. The content of `member` may be readable only by etcd's user.
@@ -70,21 +74,23 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 ///
 /// # Errors
 /// When the file is damaged, the data dir is not empty, or the disk fails.
-pub fn run(file: &Path, with_ring: bool, flags: &Flags) -> Result<String, RestoreError> {
+pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
-    let path = if file == "-" { Path::new("standard input") } else { file }.display();
+    let path = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file }.display();
     let (head, source) =
-        open(file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
-    prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
+        open(&how.file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
+    let lock = prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
     let revision = first_revision(&head, world::wall_clock().as_secs());
-    let content = load(&head, source, revision, with_ring, flags)
-        .map_err(|error| RestoreError(format!("{path} was not restored: {error}")))?;
-    Ok(format!(
-        "Restored {path}: {content}.\n\
-         The store goes on at revision {revision}.\n\
-         Start one node with --data-dir {}. Then start the others with empty data directories, and with --join or the registry.\n",
-        dir.display()
-    ))
+    let failed = |error| RestoreError(format!("{path} was not restored: {error}"));
+    let content = load(&head, source, revision, how, flags).map_err(failed)?;
+    drop(lock);
+    let next = match how.isolated {
+        true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
+        false => "Start all nodes with their usual flags, after the old cluster has stopped. Each needs this file \
+                  restored, or an empty data directory."
+            .to_owned(),
+    };
+    Ok(format!("Restored {path}: {content}.\nThe store goes on at revision {revision}.\n{next}\n"))
 }
 
 /// The revision of the restored store. It grows with the time of day, faster than writes raise it. So it is above all that
@@ -123,9 +129,9 @@ fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     }
     let neither = || io::Error::other("it is neither a backup of Muster nor a snapshot of etcd");
     let mut file = Bolt::open(file)?.ok_or_else(neither)?;
-    verified
+    let verified = verified
         .map_err(|error| io::Error::other(format!("{error}, or it comes from a data dir of etcd. {ETCD_ADVICE}")))?;
-    Ok((etcd::head(&mut file)?, Source::Etcd(file)))
+    Ok((etcd::head(&mut file)?, Source::Etcd(file, verified)))
 }
 
 fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
@@ -136,23 +142,27 @@ fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(Ba
     Ok((backup::read(&mut file)?, Source::Backup { file, has_ring }))
 }
 
-/// Leaves the data dir with only the marker, and perhaps the folder that a new file system has.
-fn prepare(dir: &Path) -> io::Result<()> {
+/// Locks the data directory, and leaves it with only an empty marker. An earlier restore is replaced unless the node has
+/// since bootstrapped or joined a cluster.
+fn prepare(dir: &Path) -> io::Result<File> {
     storage::log::create_dir(dir)?;
-    let contents = || -> io::Result<Vec<_>> {
-        let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()?;
-        Ok(paths
-            .into_iter()
-            .filter(|path| !["lost+found", "lock", MARKER].iter().any(|name| path.ends_with(name)))
-            .collect())
-    };
-    if !is_unfinished(dir) && !contents()?.is_empty() {
+    let mut contents = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        // Every new file system has `lost+found`.
+        if !["lost+found", "lock", MARKER].iter().any(|name| path.ends_with(name)) {
+            contents.push(path);
+        }
+    }
+    let is_waiting = dir.join(MARKER).exists() && matches!(storage::cluster_id_in(dir), Ok(None));
+    if !contents.is_empty() && !is_waiting && !Restored::is_unfinished(dir) {
         return Err(io::Error::other("it is not empty; nothing was changed. Move it away, or name another --data-dir"));
     }
-    let _lock = storage::lock(dir).map_err(io::Error::other)?;
-    File::create(dir.join(MARKER))?;
+    let lock = storage::lock(dir).map_err(io::Error::other)?;
+    File::create(dir.join(MARKER))?.sync_all()?;
     File::open(dir)?.sync_all()?;
-    contents()?.iter().try_for_each(|path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+    contents.iter().try_for_each(|path| restored::remove(path))?;
+    Ok(lock)
 }
 
 /// Returns what it has restored, for people.
@@ -160,15 +170,17 @@ fn load(
     head: &BackupHeader,
     mut source: Source,
     revision: u64,
-    with_ring: bool,
+    how: &Restore,
     flags: &Flags,
 ) -> Result<String, Box<dyn std::error::Error>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
-    let storage = Storage::open(dir, &StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() })?;
+    let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
+    let storage = Storage::open(&Restored::staging_dir(dir), &options)?;
     let mut identity = Identity::open(dir, false)?;
     let node = identity.id();
-    let cluster = world::uuid();
+
+    // Load both keyspaces, and verify the checksum.
     storage.state().load(LOADED, head.revision, now.as_millis() as u64, |add| {
         let loaded = source.items(&mut |item| match item {
             Item::Setting(name, _) if !settings::outlives_members(&name) => Ok(()),
@@ -176,33 +188,41 @@ fn load(
         });
         loaded.map_err(|error| StateError(error.to_string()))
     })?;
-    if with_ring && let Source::Backup { file, has_ring: true } = &mut source {
+    let mut has_ring = false;
+    if !how.without_ring
+        && let Source::Backup { file, has_ring: true } = &mut source
+    {
         let mut records = std::iter::from_fn(|| backup::read(file).transpose()).peekable();
-        if records.peek().is_some() {
+        has_ring = records.peek().is_some();
+        if has_ring {
             // The earlier time, because a timestamp from the future would outlast a correction of the clock.
-            ring::load(&storage, cluster, node, &flags.name, head.made.min(now.as_secs()), records)?;
-            identity.set_has_ring(true)?;
+            ring::load(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
         }
     }
-    let content = source.finish(head, with_ring)?;
+    let Content { description, checksum, is_secured } = source.finish(head, how.without_ring)?;
+    // A node that has left out the ring must not stand in for a node that has it.
+    let backup = BackupId(checksum ^ u64::from(has_ring));
+
+    // Make this node the only voter of a cluster that replaces the backup's.
     let loaded = storage.state().applied().unwrap_or(LOADED);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
-    let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
-    offline::continue_alone(
-        &storage,
-        &Continuation {
-            node,
-            name: flags.name.clone(),
-            at,
-            replaced: head.cluster,
-            skipped: revision - head.revision,
-            note,
-        },
-    )?;
-    storage.set_cluster_id(cluster)?;
-    fs::remove_file(dir.join(MARKER))?;
-    File::open(dir)?.sync_all()?;
-    Ok(content)
+    let mut notes = vec![(settings::RESTORED_FROM.to_owned(), backup.0.to_string())];
+    if let Some(predecessor) = head.cluster.filter(|_| !how.isolated) {
+        notes.push((settings::replaced(predecessor), format!("{} {} {}", now.as_secs(), head.revision, at.index)));
+    }
+    let skipped = revision - head.revision;
+    offline::continue_alone(&storage, &Continuation { node, name: flags.name.clone(), at, skipped, settings: notes })?;
+
+    // An isolated copy needs no bootstrap, so it gets its cluster id now.
+    let mut predecessors = Vec::from_iter(head.cluster);
+    predecessors.extend(settings::all_replaced(&storage.state().configuration().borrow()));
+    if how.isolated {
+        identity.set_isolated()?;
+    } else if is_secured {
+        muster_listener::mark_secured(dir)?;
+    }
+    Restored { backup, predecessors, has_ring, cluster_id: how.isolated.then(world::uuid) }.write(dir)?;
+    Ok(description)
 }
 
 /// Refuses an item that no request could have written.
@@ -227,7 +247,7 @@ impl Source {
     /// Visits the items of `/kv`.
     fn items(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         match self {
-            Self::Etcd(file) => etcd::items(file, visit),
+            Self::Etcd(file, _) => etcd::items(file, visit),
             Self::Backup { file, .. } => loop {
                 match backup::read(file)? {
                     Item::End => return Ok(()),
@@ -237,15 +257,24 @@ impl Source {
         }
     }
 
-    /// Verifies the bytes that were loaded, and describes them for people.
-    fn finish(self, head: &BackupHeader, with_ring: bool) -> io::Result<String> {
-        let Self::Backup { file, has_ring } = self else { return Ok(format!("revision {} of etcd", head.revision)) };
-        let last_block = file.into_inner().finish()?;
-        if !has_ring {
-            return Ok(format!("revision {}; releases before 3.8 LEFT OUT the ring", head.revision));
-        }
-        let summary: Summary = serde_json::from_slice(&last_block)?;
-        Ok(Summary { ring_keys: summary.ring_keys.filter(|_| with_ring), ..summary }.to_string())
+    /// Verifies the bytes that were loaded.
+    fn finish(self, head: &BackupHeader, without_ring: bool) -> io::Result<Content> {
+        let (description, is_secured, verified) = match self {
+            Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
+            Self::Backup { file, has_ring: false } => {
+                let description = format!("revision {}; releases before 3.8 LEFT OUT the ring", head.revision);
+                (description, false, file.into_inner().finish()?)
+            }
+            Self::Backup { file, has_ring: true } => {
+                let verified = file.into_inner().finish()?;
+                let mut summary: Summary = serde_json::from_slice(&verified.last_block)?;
+                if without_ring {
+                    summary.ring_keys = None;
+                }
+                (summary.to_string(), summary.secured, verified)
+            }
+        };
+        Ok(Content { description, checksum: verified.short_checksum, is_secured })
     }
 }
 

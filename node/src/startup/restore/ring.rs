@@ -26,14 +26,14 @@ const MIN_RECORD_BYTES: usize = 1 << 10;
 /// Adds the ring to a storage that has the items of `/kv`. Its values count as written at the second `made`.
 pub(super) fn load(
     storage: &Storage,
-    cluster: Uuid,
     node: Uuid,
     name: &str,
     made: u64,
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error>> {
     let outlook = Outlook {
-        cluster,
+        // The cluster has no id yet. Its first leader adopts the ring, as it does after a recovery.
+        cluster: Uuid::nil(),
         leader: node,
         copies: COPIES,
         wanted: [(node, String::new())].into(),

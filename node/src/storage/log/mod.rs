@@ -56,7 +56,7 @@ mod segment;
 mod spares;
 mod writer;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 #[cfg(test)]
 mod tests;

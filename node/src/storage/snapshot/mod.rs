@@ -28,7 +28,7 @@ use crate::model::ClusterVersion;
 
 mod frame;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 #[cfg(test)]
 mod tests;

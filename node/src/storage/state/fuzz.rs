@@ -10,9 +10,10 @@ use super::generation::Generation;
 use super::intact::{check, check_list};
 use super::record::{Record, records};
 use super::rows::{self, Applied, Part, RowHeader};
-use super::tests::{entry, open, put};
+use super::{State, StateChange, StateEntry};
 use crate::fuzz::same_again;
 use crate::model::Outcome;
+use crate::model::{Operation, Put};
 use crate::storage::{OpenError, Position};
 
 /// The key or the value of a row of any family.
@@ -113,8 +114,10 @@ pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
 /// A table, the list behind its `current`, and one without the other.
 pub(crate) fn engine_samples() -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
-    let state = open(&dir);
-    state.apply(&[entry(1, 1, vec![put("key", "value").into()])]).unwrap();
+    let state = State::open(dir.path(), 1 << 20).unwrap();
+    let writes = vec![Operation::from(Put::new("key", "value")).into()].into();
+    let change = StateChange::Writes { stamp_ms: 1, writes };
+    state.apply(&[StateEntry { position: Position { term: 1, index: 1 }, change }]).unwrap();
     drop(state);
     let engine = dir.path().join("1");
     let current = fs::read(engine.join("current")).unwrap();

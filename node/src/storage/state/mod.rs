@@ -50,7 +50,7 @@ mod view;
 
 #[cfg(test)]
 mod flips;
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 #[cfg(test)]
 mod tests;
@@ -339,7 +339,8 @@ impl State {
         let generation = self.generation();
         applier.applied = Applied { revision, stamp_ms, ..Applied::at(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        batch.raise_version(ClusterVersion::NEWEST)?;
+        // The first leader raises the version further, unless the nodes hold it.
+        batch.raise_version(ClusterVersion::PREVIOUS)?;
         items(&mut |item| batch.load(item))?;
         batch.commit()?;
         self.progress.send_replace(publishable(&applier.applied, generation.is_dropped));

@@ -244,3 +244,38 @@ async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     assert!(cluster.nodes[0].stop().await.success());
     assert_eq!(stays.next::<WatchResponse>().await, Err(Status::STOPPED));
 }
+
+/// APISIX resumes a watch after the revision in the header of the last response.
+#[tokio::test]
+#[ignore = "runs before a release"]
+async fn a_header_never_names_a_revision_whose_events_are_still_to_come() {
+    let cluster = super::empty(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    for (name, size, is_split) in [("small/", 1_000, false), ("large/", 1_000_000, true)] {
+        for number in 0..70 {
+            put(&client, format!("{name}{number}"), vec![0; size], 0).await;
+        }
+        let (mut stream, _) = watch(&client, WatchCreateRequest { start_revision: 1, ..watching(name) }).await;
+        let mut events = 0;
+        while events < 70 {
+            let response: WatchResponse = next(&mut stream).await;
+            assert_eq!(response.events.len() < 70, is_split);
+            assert_eq!(response.events.last().unwrap().kv.as_ref().unwrap().mod_revision, revision(&response.header));
+            events += response.events.len();
+        }
+    }
+
+    // These responses are larger than any that the node builds in memory.
+    let newest = RangeRequest { sort_order: 2, limit: 40, ..prefix("large/") };
+    assert_eq!(range(&client, newest).await.kvs.len(), 40);
+    let all = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: true };
+    assert_eq!(client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 70);
+}
+
+#[tokio::test]
+async fn the_first_leases_of_a_leader_keep_their_time() {
+    let cluster = super::empty(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let request = LeaseTimeToLiveRequest { id: grant(&client, 90).await, keys: false };
+    assert!(client.call::<LeaseTimeToLiveResponse>(Method::LeaseTimeToLive, &request).await.unwrap().ttl < 90);
+}

@@ -13,6 +13,8 @@ pub(super) mod params;
 #[cfg(test)]
 pub(super) mod responses;
 
+use std::sync::LazyLock;
+
 use actix_web::{HttpRequest, HttpResponse};
 
 #[cfg(test)]
@@ -30,6 +32,8 @@ const DESCRIPTION: &str = include_str!("../../../../openapi.json");
 ))]
 pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::none(request)?;
-    let text = DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1);
-    Ok(HttpResponse::Ok().content_type(answer::JSON).body(text))
+    // Anyone may ask, so all responses share one copy.
+    static TEXT: LazyLock<String> =
+        LazyLock::new(|| DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1));
+    Ok(HttpResponse::Ok().content_type(answer::JSON).body(TEXT.as_str()))
 }

@@ -1,7 +1,9 @@
 //! `muster backup`, `muster verify` and `muster restore`
 
+mod retention;
+
 use std::fs::{self, File};
-use std::io::{self, IsTerminal, Read, Seek, Write};
+use std::io::{self, ErrorKind, IsTerminal, Read, Seek, Write};
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -9,9 +11,10 @@ use std::process::Command;
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::ErrorCode;
 use muster_client::api::backup::{FORMAT, Summary, read_format};
 use muster_client::api::time::Time;
-use muster_client::http::BackupError;
+use muster_client::http::{BackupError, BackupOptions};
 use muster_common::checksum::Verifier;
 use muster_common::flags;
 use muster_common::progress::Progress;
@@ -34,16 +37,22 @@ const ATTEMPTS: usize = 3;
   muster backup /var/backups/muster/ --keep 14
   docker exec n1 /muster backup - > today.backup")]
 pub(crate) struct Backup {
-    /// The file, or a directory for a file named muster-REVISION-TIME.backup, or - for standard output
+    /// The file, or a directory for a file named muster-REVISION-TIME-CLUSTER.backup, or - for standard output
     file: PathBuf,
 
-    /// With a directory: afterwards delete all but the newest N backups in it
+    /// With a directory: afterwards delete all but the newest N backups of this cluster
+    ///
+    /// Backups of other clusters are never deleted, and a partial or stale backup never displaces a full one.
     #[arg(long, value_name = "N", value_parser = flags::count::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
 
     /// Save only /kv, for example while a part of the ring is unavailable
     #[arg(long)]
     without_ring: bool,
+
+    /// Without a quorum, save what the node can reach, and mark the file as possibly stale
+    #[arg(long)]
+    stale: bool,
 }
 
 /// Check a backup, and show what it holds
@@ -57,10 +66,10 @@ pub(crate) struct Verify {
     file: PathBuf,
 }
 
-/// Make the data directory of a new cluster from a backup, or from a snapshot file of etcd
+/// Fill a data directory from a backup, or from a snapshot file of etcd
 ///
-/// Start one node on the directory, and the other nodes with empty ones. The revision jumps ahead, so that watches and
-/// caches notice the restore. This command runs `muster-node restore`.
+/// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap one new
+/// cluster. Its revision jumps ahead, so that watches and caches notice the restore. This command runs `muster-node restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster restore today.backup --data-dir /var/lib/muster")]
@@ -72,7 +81,11 @@ pub(crate) struct Restore {
     #[arg(long)]
     without_ring: bool,
 
-    /// The data directory of the first node. It must be empty or missing
+    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address and --join
+    #[arg(long)]
+    isolated: bool,
+
+    /// The data directory. It must be empty or missing
     #[arg(long, value_name = "DIR", env = "MUSTER_DATA_DIR")]
     data_dir: PathBuf,
 }
@@ -98,10 +111,13 @@ impl Backup {
             signal = signals.next() => return Err(Failure::of_signal(signal, "the backup was interrupted")),
         };
         let bytes = fs::metadata(&file)?.len();
+        let deleted = retention::clean_up(dir, &file, &summary, self.keep)
+            .map_err(|error| Failure::of_file(dir, &error).after(&format!("{} is complete", file.display())))?;
         let file = file.to_string_lossy();
         let mut json = json!(summary);
         json["file"] = json!(file);
         json["bytes"] = json!(bytes);
+        json["deleted"] = json!(deleted);
         Ok(match format {
             Format::Json => output::json(&json),
             Format::Plain => output::line(&file),
@@ -124,7 +140,7 @@ impl Backup {
     async fn save(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), BackupError> {
         let mut attempts = 1;
         let (mut partial, summary) = loop {
-            let partial = tempfile::Builder::new().prefix(".muster-").suffix(".partial").tempfile_in(dir)?;
+            let partial = retention::create_partial(dir)?;
             match self.download(client, &partial).await {
                 Err(error @ BackupError::Broken(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
                 summary => break (partial, summary?),
@@ -135,29 +151,33 @@ impl Backup {
         partial.rewind()?;
         verify(&partial)?;
         let file = match self.file.is_dir() {
-            true => dir.join(format!("muster-{}-{}.backup", summary.revision, summary.made)),
+            true => dir.join(retention::file_name(&summary)),
             false => self.file.clone(),
         };
         partial.persist(&file).map_err(io::Error::from)?;
         File::open(dir)?.sync_all()?;
-        if let Some(keep) = self.keep {
-            delete_old(dir, &file, summary.made, keep)?;
-        }
         Ok((file, summary))
     }
 
     async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
         let to = Progress::of_bytes("backing up", None, to);
-        if self.without_ring { client.backup_without_ring(to).await } else { client.backup(to).await }
+        client.backup_with(BackupOptions::default().without_ring(self.without_ring).allow_stale(self.stale), to).await
     }
 }
 
 fn failure(error: BackupError, place: &Path) -> Failure {
     match error {
+        BackupError::Cluster(error) if error.code() == Some(ErrorCode::NoLeader) => {
+            Failure::from(error).after("a backup needs a quorum, unless you add --stale")
+        }
         BackupError::Cluster(error) => error.into(),
         BackupError::Broken(_) => Failure::new(Status::Failed, error.to_string()),
         BackupError::File(error) => {
-            Failure::new(Status::Failed, format!("cannot write a backup to {}: {error}", place.display()))
+            let mut message = format!("cannot write a backup to {}: {error}", place.display());
+            if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) {
+                message += "\nFrom a container, write to standard output: docker exec NAME /muster backup - > FILE";
+            }
+            Failure::new(Status::Failed, message)
         }
     }
 }
@@ -183,28 +203,8 @@ impl Verify {
 pub(crate) fn verify(backup: impl Read) -> io::Result<Option<Summary>> {
     let mut verifier = Verifier::new(Progress::of_bytes("verifying", None, backup));
     let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("it is not a backup of Muster"))?;
-    let last_block = verifier.finish()?;
+    let last_block = verifier.finish()?.last_block;
     Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
-}
-
-/// Deletes the oldest backups by the time in their names. The `newest` was made at the second `now`.
-///
-/// Backups with a later time were made before the clock was set back. They go first, or they would displace all new
-/// backups until the clock reaches their time.
-fn delete_old(dir: &Path, newest: &Path, now: u64, keep: NonZeroUsize) -> io::Result<()> {
-    let dated = |path: PathBuf| {
-        let name = path.file_name()?.to_str()?;
-        let (revision, time) = name.strip_prefix("muster-")?.strip_suffix(".backup")?.split_once('-')?;
-        Some((time.parse::<u64>().ok()?, revision.parse::<u64>().ok()?, path))
-    };
-    let mut others: Vec<_> = fs::read_dir(dir)?
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| path != newest)
-        .filter_map(dated)
-        .collect();
-    others.sort_by_key(|(time, revision, _)| (*time <= now, *time, *revision));
-    others.iter().rev().skip(keep.get() - 1).try_for_each(|(.., path)| fs::remove_file(path))
 }
 
 impl Restore {
@@ -217,24 +217,10 @@ impl Restore {
             .arg(self.data_dir)
             .arg("restore")
             .args(self.without_ring.then_some("--without-ring"))
+            .args(self.isolated.then_some("--isolated"))
             .arg("--")
             .arg(self.file)
             .exec();
         Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backups_from_the_future_do_not_displace_new_backups() {
-        let dir = tempfile::tempdir().unwrap();
-        let names = ["muster-1-9000.backup", "muster-2-100.backup", "muster-3-200.backup"];
-        let files = names.map(|name| dir.path().join(name));
-        files.iter().for_each(|file| fs::write(file, "").unwrap());
-        delete_old(dir.path(), &files[2], 200, NonZeroUsize::new(2).unwrap()).unwrap();
-        assert_eq!(files.map(|file| file.exists()), [false, true, true]);
     }
 }

@@ -1,0 +1,48 @@
+//! Lets a data directory remember that its server was secured, so that one forgotten flag cannot open it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use muster_common::tls::FileError;
+
+/// An empty file. Release 3.8 ignores it.
+const MARKER: &str = "secured";
+
+/// Marks the data directory of a server that `is_secured`, and refuses to open a marked one without credentials unless
+/// `allow_insecure` is set. `flags` names the flags that secure this server, for the error.
+///
+/// # Errors
+/// When the server would open a secured directory, or the mark cannot be read or removed.
+pub fn stay_secured(dir: &Path, is_secured: bool, allow_insecure: bool, flags: &str) -> Result<(), FileError> {
+    let marker = dir.join(MARKER);
+    let was_secured = marker.try_exists().map_err(|error| FileError::of(&marker, error))?;
+    match (was_secured, is_secured) {
+        (true, true) | (false, false) => Ok(()),
+        (false, true) => {
+            // A server with a full disk must still start, so that its clients can delete data.
+            if let Err(error) = mark_secured(dir) {
+                log::warn!("cannot create {}: {error}; the next start tries again", marker.display());
+            }
+            Ok(())
+        }
+        (true, false) if allow_insecure => {
+            log::warn!("--allow-insecure: {} is no longer marked as secured", dir.display());
+            fs::remove_file(&marker).map_err(|error| FileError::of(&marker, error))
+        }
+        (true, false) => Err(FileError(format!(
+            "{} belongs to a secured cluster, but this server was started without {flags}; nothing was changed. Add \
+             the missing flag, or --allow-insecure to open the server to every host that can reach it",
+            dir.display()
+        ))),
+    }
+}
+
+/// Marks a data directory as secured. The mark is on disk when this returns.
+///
+/// # Errors
+/// When the file cannot be created.
+pub fn mark_secured(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(MARKER))?;
+    File::open(dir)?.sync_all()
+}

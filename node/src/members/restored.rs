@@ -1,0 +1,111 @@
+//! Restored data that waits for the bootstrap of its cluster.
+//!
+//! ```text
+//!                                 ┌─ this node bootstraps ────> the data moves up into DIR, under a new cluster id
+//! muster restore ──> DIR/restored ┤
+//!                                 └─ another restored node does ──> the data is deleted, and the leader sends its own
+//! ```
+//!
+//! - Until then the node runs as an empty node, so it can neither serve the data nor disturb the cluster that it replaces.
+//! - The file `DIR/restoring` describes the data. It is empty while a restore is under way, and release 3.8 refuses to
+//!   start while it exists.
+//! - Writing the cluster id to that file commits the bootstrap. After a crash, the next start completes the move.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::identity::Identity;
+use crate::model::backup::BackupId;
+use crate::storage::{self, Storage, StorageOptions, json_file};
+
+/// The file that describes the restored data.
+pub(crate) const MARKER: &str = "restoring";
+/// The entries of the restored data. `format` comes last, because it makes them a data directory.
+const ENTRIES: [&str; 4] = ["log", "state", "ring", "format"];
+
+/// Describes the restored data in a data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The file that the data comes from.
+    pub backup: BackupId,
+    /// The cluster that made the backup, followed by the clusters that it had replaced.
+    pub predecessors: Vec<Uuid>,
+    /// Whether the data includes the ring.
+    pub has_ring: bool,
+    /// The cluster that this node bootstraps with the data, once that is decided.
+    pub cluster_id: Option<Uuid>,
+}
+
+impl Restored {
+    /// The directory into which a restore writes.
+    pub(crate) fn staging_dir(dir: &Path) -> PathBuf {
+        dir.join("restored")
+    }
+
+    /// Whether a restore has begun in `dir`, and has not finished.
+    pub(crate) fn is_unfinished(dir: &Path) -> bool {
+        dir.join(MARKER).metadata().is_ok_and(|marker| marker.len() == 0)
+    }
+
+    /// Writes this description. It is on disk when this returns.
+    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
+        json_file::replace(&dir.join(MARKER), self)
+    }
+
+    /// Returns the restored data that still waits in `dir`. If the bootstrap has been decided, this moves the data into
+    /// place or deletes it instead. Call it before the storage is opened.
+    pub(crate) fn resume(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
+        let text = match fs::read(dir.join(MARKER)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        let this: Self = serde_json::from_value(json_file::parse(&text)?.0)?;
+        let lock = storage::lock(dir).map_err(io::Error::other)?;
+        let joined = storage::cluster_id_in(dir).map_err(io::Error::other)?;
+        match (this.cluster_id, joined) {
+            (None, None) => return Ok(Some(this)),
+            (Some(id), None) => {
+                move_into_place(dir)?;
+                Identity::open(dir, true)
+                    .and_then(|mut it| it.set_restored(this.backup, this.has_ring))
+                    .map_err(io::Error::other)?;
+                drop(lock);
+                Storage::open(dir, options).and_then(|storage| storage.set_cluster_id(id)).map_err(io::Error::other)?;
+            }
+            // Either the move is complete, or another restored node has admitted this one.
+            (_, Some(_)) => {}
+        }
+        Self::discard(dir).map(|()| None)
+    }
+
+    /// Deletes the restored data that has not been moved into place, and its description.
+    pub(crate) fn discard(dir: &Path) -> io::Result<()> {
+        remove(&Self::staging_dir(dir))?;
+        remove(&dir.join(MARKER))?;
+        File::open(dir)?.sync_all()
+    }
+}
+
+/// Replaces the files of the empty node with the restored ones. It can be repeated after a crash.
+fn move_into_place(dir: &Path) -> io::Result<()> {
+    let staging = Restored::staging_dir(dir);
+    for name in ENTRIES {
+        if staging.join(name).try_exists()? {
+            remove(&dir.join(name))?;
+            fs::rename(staging.join(name), dir.join(name))?;
+        }
+    }
+    File::open(dir)?.sync_all()
+}
+
+/// Removes a file or a directory tree, if it exists.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

@@ -1,0 +1,159 @@
+//! The reasons why a node without a cluster must not bootstrap one, even if it is chosen to.
+//!
+//! | this node | it finds | it waits until |
+//! |---|---|---|
+//! | any | a member of a cluster | that cluster admits it |
+//! | empty | a restored node | that node has bootstrapped the cluster |
+//! | restored | its predecessor | it is restarted, because that cluster may be down only for a moment |
+//! | restored | a cluster or a node with other data | that one is gone |
+//!
+//! Gossip may not have met every seed yet, so the node asks each of them directly.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::net::lookup_host;
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+use super::Joining;
+use crate::members::restored::Restored;
+use crate::members::roster::Roster;
+
+/// How long a name may take to resolve.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A node that has just answered.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Contact {
+    address: SocketAddr,
+    pub(super) id: Uuid,
+    cluster_id: Option<Uuid>,
+}
+
+/// Why a restored node must not use its data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error(
+        "this node was restored from a backup of cluster {cluster}, which is still running at {address}. To replace \
+         that cluster, stop all its nodes and then restart this node. To inspect the backup, restore it with --isolated"
+    )]
+    Predecessor { cluster: Uuid, address: SocketAddr },
+    #[error(
+        "this node was restored from a backup, but {0} belongs to a cluster with other data. To use the backup, stop \
+         all nodes of that cluster. To join that cluster instead, start this node with an empty data directory"
+    )]
+    OtherCluster(String),
+    #[error(
+        "this node and {0} were restored from different files, or with different flags. Stop them, and run the same \
+         `muster restore` on both"
+    )]
+    OtherBackup(String),
+}
+
+impl Joining {
+    /// Explains why this node must not bootstrap a cluster now, or support a node that would.
+    pub(super) async fn find_obstacle(&self) -> Option<String> {
+        let contacts = self.contact_seeds().await;
+        let roster = self.gossip.members.borrow().clone();
+        if let Some(conflict) = self.context.restored.as_ref().and_then(|own| conflict(own, &roster, &contacts)) {
+            return Some(conflict.to_string());
+        }
+        for Contact { address, id, cluster_id } in contacts {
+            if !roster.members.contains_key(&id) {
+                let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
+            }
+            if let Some(cluster) = cluster_id {
+                return Some(format!(
+                    "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
+                ));
+            }
+            if !roster.members.contains_key(&id) {
+                return Some(format!("waiting for gossip from the node at {address}"));
+            }
+        }
+        None
+    }
+
+    /// Explains why this empty node leaves the bootstrap to a restored node.
+    pub(super) fn find_restored_peer(&self) -> Option<String> {
+        if self.context.restored.is_some() {
+            return None;
+        }
+        let roster = self.gossip.members.borrow();
+        let mut live = roster.members.values().filter(|member| member.state.is_live());
+        let restored = live.find(|member| member.card.waiting_backup().is_some())?;
+        Some(format!("waiting for {}, which was restored from a backup, to bootstrap the cluster", restored.card.name))
+    }
+
+    /// Waits until this restored node finds a conflict. Never returns on any other node.
+    pub(super) async fn wait_for_conflict(&self) -> Conflict {
+        if self.context.restored.is_none() {
+            return std::future::pending().await;
+        }
+        loop {
+            if let Some(conflict) = self.find_conflict().await {
+                return conflict;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a conflict has ended or changed.
+    pub(super) async fn wait_out(&self, conflict: Conflict) {
+        if let Conflict::Predecessor { .. } = conflict {
+            return std::future::pending().await;
+        }
+        while self.find_conflict().await.as_ref() == Some(&conflict) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn find_conflict(&self) -> Option<Conflict> {
+        let contacts = self.contact_seeds().await;
+        conflict(self.context.restored.as_ref()?, &self.gossip.members.borrow(), &contacts)
+    }
+
+    /// Contacts every seed, and every member of a cluster that gossip considers alive.
+    async fn contact_seeds(&self) -> Vec<Contact> {
+        let mut names = BTreeSet::from_iter(self.context.seeds().await);
+        for member in self.gossip.members.borrow().members.values() {
+            if member.state.is_live() && member.card.cluster_id.is_some() {
+                names.insert(member.peer.to_string());
+            }
+        }
+        join_all(names.iter().map(|name| self.contact(name))).await.concat()
+    }
+
+    /// Returns the nodes that answer at any address of a name.
+    pub(super) async fn contact(&self, name: &str) -> Vec<Contact> {
+        let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await else { return Vec::new() };
+        let contacts = addresses.map(async |address| {
+            let (id, cluster_id) = self.replication.peers.identify(address).await?;
+            Some(Contact { address, id, cluster_id })
+        });
+        join_all(contacts).await.into_iter().flatten().collect()
+    }
+}
+
+fn conflict(own: &Restored, roster: &Roster, contacts: &[Contact]) -> Option<Conflict> {
+    // This conflict is permanent, so it needs a direct response. Gossip takes a dead node for alive for some seconds.
+    for contact in contacts {
+        if let Some(cluster) = contact.cluster_id.filter(|cluster| own.predecessors.contains(cluster)) {
+            return Some(Conflict::Predecessor { cluster, address: contact.address });
+        }
+    }
+    let live = roster.members.values().filter(|member| member.state.is_live());
+    let (members, waiting): (Vec<_>, Vec<_>) =
+        live.map(|member| &member.card).partition(|card| card.cluster_id.is_some());
+    // A member names the backup only once it has the data, so one member with the right backup suffices.
+    if let Some(member) = members.first() {
+        let has_same_data = members.iter().any(|card| card.backup == Some(own.backup));
+        return if has_same_data { None } else { Some(Conflict::OtherCluster(member.name.clone())) };
+    }
+    let other = waiting.iter().find(|card| !card.would_join(Some(own.backup)))?;
+    Some(Conflict::OtherBackup(other.name.clone()))
+}
