@@ -46,6 +46,9 @@ mod simulated {
         /// With --believing: use the signals of release 3.8, which must fail
         #[arg(long, requires = "believing")]
         old_signals: bool,
+        /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
+        #[arg(long, requires = "operator", conflicts_with = "believing")]
+        restoring: bool,
         /// Print all events of a run
         #[arg(long)]
         story: bool,
@@ -75,10 +78,11 @@ mod simulated {
             if !passed {
                 failed += 1;
                 if !arguments.keep_going {
-                    let kind = match (arguments.operator, arguments.believing) {
-                        (true, true) => " --operator --believing",
-                        (true, false) => " --operator",
-                        (false, _) => "",
+                    let kind = match arguments {
+                        Arguments { believing: true, .. } => " --operator --believing",
+                        Arguments { restoring: true, .. } => " --operator --restoring",
+                        Arguments { operator: true, .. } => " --operator",
+                        _ => "",
                     };
                     println!("reproduce it with: testing/sim/cargo run --{kind} --from {seed} --story");
                     break;
@@ -117,8 +121,11 @@ mod simulated {
     /// Returns whether the seed has passed.
     fn run_operator(seed: u64, arguments: &Arguments) -> bool {
         let signals = if arguments.old_signals { Signals::AnswersOnly } else { Signals::Current };
-        let result =
-            if arguments.believing { operator::run_under_faults(seed, signals) } else { operator::run(seed, signals) };
+        let result = match arguments {
+            Arguments { believing: true, .. } => operator::run_under_faults(seed, signals),
+            Arguments { restoring: true, .. } => operator::run_with_restores(seed),
+            _ => operator::run(seed, signals),
+        };
         match &result {
             Ok(story) if arguments.story => println!("seed {seed}: {story}"),
             Ok(story) => println!("seed {seed}: {}", story.lines().next_back().unwrap_or_default()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_node::model::Author;
 use muster_sim::cluster::Cluster;
-use muster_sim::operator::{Signals, run, run_under_faults};
+use muster_sim::operator::{Signals, run, run_under_faults, run_with_isolated_restores, run_with_restores};
 use muster_sim::ring::RingClient;
 use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
 use muster_test_support::history::ring::RingWrite;
@@ -38,6 +38,20 @@ fn an_operator_who_believes_the_signals_loses_nothing() {
 fn with_the_signals_of_3_8_that_operator_stops_the_writes() {
     let story = (1..=20).find_map(|seed| run_under_faults(seed, Signals::AnswersOnly).err()).expect("a seed fails");
     assert!(story.ends_with("for new writes: /kv takes none"), "{story}");
+}
+
+#[test]
+fn restores_never_leave_two_clusters() {
+    for seed in 1..=2 {
+        run_with_restores(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+    }
+}
+
+#[test]
+fn the_restores_of_3_8_leave_two_clusters() {
+    let is_split =
+        |seed| run_with_isolated_restores(seed).is_err_and(|story| story.contains("two clusters acknowledge"));
+    assert!((1..=5).any(is_split));
 }
 
 #[test]

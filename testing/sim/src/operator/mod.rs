@@ -4,6 +4,7 @@
 //! else, and acts within 20 ms. No acknowledged write may be lost, and writes must always resume.
 
 mod faults;
+mod restores;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 pub use self::faults::run_under_faults;
+pub use self::restores::{run_with_isolated_restores, run_with_restores};
 use crate::cluster::Cluster;
 use crate::ring::RingClient;
 use crate::scene::{ask, spawn, spawn_on};
