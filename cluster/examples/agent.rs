@@ -28,7 +28,7 @@ struct Flags {
     bind: SocketAddr,
     join: Vec<String>,
     metadata: String,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Flags {
@@ -36,7 +36,7 @@ impl Flags {
         let mut bind = None;
         let mut join = Vec::new();
         let mut metadata = String::new();
-        let mut folder = None;
+        let mut directory = None;
         let mut args = std::env::args().skip(1);
         while let Some(flag) = args.next() {
             let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
@@ -44,20 +44,20 @@ impl Flags {
                 "--bind" => bind = Some(value.parse()?),
                 "--join" => join.push(value),
                 "--metadata" => metadata = value,
-                "--data" => folder = Some(PathBuf::from(value)),
+                "--data" => directory = Some(PathBuf::from(value)),
                 _ => return Err(format!("unknown flag {flag}: there are --bind, --join, --metadata and --data").into()),
             }
         }
         let bind: SocketAddr = bind.ok_or("--bind IP:PORT is required: others reach this member there")?;
-        let folder = folder.unwrap_or_else(|| std::env::temp_dir().join(format!("muster-agent-{}", bind.port())));
-        Ok(Self { bind, join, metadata, folder })
+        let directory = directory.unwrap_or_else(|| std::env::temp_dir().join(format!("muster-agent-{}", bind.port())));
+        Ok(Self { bind, join, metadata, directory })
     }
 }
 
 /// Reads the id from the disk, so that a restarted member has the same one.
-fn id_in(folder: &Path) -> Result<Uuid, Box<dyn Error>> {
-    std::fs::create_dir_all(folder)?;
-    let file = folder.join("id");
+fn id_in(directory: &Path) -> Result<Uuid, Box<dyn Error>> {
+    std::fs::create_dir_all(directory)?;
+    let file = directory.join("id");
     if let Ok(text) = std::fs::read_to_string(&file) {
         return Ok(text.trim().parse()?);
     }
@@ -105,8 +105,8 @@ fn lines() -> mpsc::Receiver<String> {
 async fn main() -> Result<(), Box<dyn Error>> {
     let flags = Flags::parse()?;
     // Without its last stamp, the others would take a restarted member for the failed one.
-    let stamps = StampFile::new(flags.folder.join("stamp"));
-    let mut options = Options::new(Config::lan("agents"), id_in(&flags.folder)?, flags.bind, stamps);
+    let stamps = StampFile::new(flags.directory.join("stamp"));
+    let mut options = Options::new(Config::lan("agents"), id_in(&flags.directory)?, flags.bind, stamps);
     options.seeds = flags.join;
     options.metadata = flags.metadata.into();
     // UDP and TCP share one port.

@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::api::{etcd, http};
 use crate::members::identity::Identity;
-use crate::members::set_aside;
+use crate::members::quarantine;
 use crate::startup::{recovery, restore};
 use crate::{raft, storage};
 
@@ -42,10 +42,10 @@ pub const TARGETS: &[(Target, Samples)] = &[
     (("row", storage::fuzz::row), storage::fuzz::row_samples),
     (("identity", identity), identity_samples),
     (("format", |bytes| storage::fuzz::format(&in_file("format", bytes))), format_samples),
-    (("recovering", |bytes| recovery::fuzz::note(&folder("recovering"), bytes)), recovery::fuzz::note_samples),
-    (("setting_aside", |bytes| set_aside::take_any(&folder("setting_aside"), bytes)), setting_aside_samples),
-    (("current", |bytes| storage::fuzz::current(&folder("current"), bytes)), storage::fuzz::current_samples),
-    (("engine", |bytes| storage::fuzz::engine(&folder("engine"), bytes)), storage::fuzz::engine_samples),
+    (("recovering", |bytes| recovery::fuzz::note(&directory("recovering"), bytes)), recovery::fuzz::note_samples),
+    (("setting_aside", |bytes| quarantine::take_any(&directory("setting_aside"), bytes)), quarantine_samples),
+    (("current", |bytes| storage::fuzz::current(&directory("current"), bytes)), storage::fuzz::current_samples),
+    (("engine", |bytes| storage::fuzz::engine(&directory("engine"), bytes)), storage::fuzz::engine_samples),
     (("request", request), request_samples),
     (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
     (("etcd_request", etcd::fuzz::request), etcd::fuzz::request_samples),
@@ -55,7 +55,7 @@ pub const TARGETS: &[(Target, Samples)] = &[
 ];
 
 /// The folder of a target.
-fn folder(target: &str) -> PathBuf {
+fn directory(target: &str) -> PathBuf {
     static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
     let dir = DIR.path().join(format!("{target}-{:?}", std::thread::current().id()));
     fs::create_dir_all(&dir).unwrap();
@@ -64,12 +64,12 @@ fn folder(target: &str) -> PathBuf {
 
 /// A folder with one file.
 fn in_file(name: &str, bytes: &[u8]) -> PathBuf {
-    let dir = folder(name);
+    let dir = directory(name);
     fs::write(dir.join(name), bytes).unwrap();
     dir
 }
 
-fn setting_aside_samples() -> Vec<Vec<u8>> {
+fn quarantine_samples() -> Vec<Vec<u8>> {
     ["set-aside-00000000-0000-0000-0000-000000000001", "set-aside-/../outside", "../outside", "/tmp/set-aside-1", ""]
         .map(|name| name.as_bytes().to_vec())
         .to_vec()

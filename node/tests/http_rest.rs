@@ -243,7 +243,8 @@ fn the_description_and_the_dashboard_are_served() {
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
     let nonce = policy.split("script-src 'nonce-").nth(1).unwrap().split('\'').next().unwrap();
-    assert!(page.text().contains(&format!("<script nonce=\"{nonce}\">")));
+    assert!(page.text().contains(&format!("src=\"/dashboard/main.js\" nonce=\"{nonce}\">")));
+    assert_eq!(node.get("/dashboard/main.js").header("content-type"), Some("text/javascript; charset=utf-8"));
     assert_ne!(node.get("/").header("content-security-policy"), Some(policy), "a nonce is used once");
 }
 

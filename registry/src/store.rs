@@ -162,7 +162,7 @@ enum Opened<'a> {
     /// The first line is cut short.
     Torn,
     Newer(String),
-    Damaged,
+    Corrupt,
 }
 
 fn open_text<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
@@ -177,7 +177,7 @@ fn open_text<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
     let version = first.and_then(|first| first.strip_prefix(&format!("muster-registry {kind} ")));
     match version {
         Some(version) if version.parse::<u32>().is_ok_and(|version| version > 1) => Opened::Newer(version.to_owned()),
-        _ => Opened::Damaged,
+        _ => Opened::Corrupt,
     }
 }
 
@@ -194,25 +194,25 @@ fn read_foundings(path: &Path) -> Result<Option<BTreeMap<String, Founding>>, Sto
 }
 
 fn parse_foundings(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, Founding>, StoreError> {
-    let damaged = |line| StoreError::Foundings { path: path.to_owned(), line };
+    let corrupt = |line| StoreError::Foundings { path: path.to_owned(), line };
     let body = match open_text(bytes, FOUNDINGS) {
         Opened::Body(body) => body,
         Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
-        Opened::Torn | Opened::Damaged => return Err(damaged(1)),
+        Opened::Torn | Opened::Corrupt => return Err(corrupt(1)),
     };
     // The last line counts the others, so that a file that was cut short is not taken for a whole one.
     let lines: Vec<&[u8]> = body.split_inclusive(|byte| *byte == b'\n').collect();
     let mut foundings = BTreeMap::new();
     for (at, text) in lines.iter().enumerate() {
-        let Some(text) = text.strip_suffix(b"\n") else { return Err(damaged(at + 2)) };
+        let Some(text) = text.strip_suffix(b"\n") else { return Err(corrupt(at + 2)) };
         if at + 1 == lines.len() {
             let whole = parse::<usize>(text) == Some(at);
-            return if whole { Ok(foundings) } else { Err(damaged(at + 2)) };
+            return if whole { Ok(foundings) } else { Err(corrupt(at + 2)) };
         }
-        let FoundingLine { name, founding } = parse(text).ok_or_else(|| damaged(at + 2))?;
+        let FoundingLine { name, founding } = parse(text).ok_or_else(|| corrupt(at + 2))?;
         foundings.insert(name, founding);
     }
-    Err(damaged(2))
+    Err(corrupt(2))
 }
 
 fn read_nodes(path: &Path) -> Result<Vec<Member>, StoreError> {
@@ -227,7 +227,7 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
             return Ok(Vec::new());
         }
         Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
-        Opened::Damaged => return Err(StoreError::Nodes(path.to_owned())),
+        Opened::Corrupt => return Err(StoreError::Nodes(path.to_owned())),
     };
     let mut nodes = BTreeMap::new();
     let mut broken = 0;

@@ -112,8 +112,8 @@ impl Connect {
     /// The credentials without the user.
     pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
         let registry_token = self.registry_token.clone();
-        if let Some(folder) = &self.profile {
-            return Ok(Credentials { registry_token, ..Credentials::of_profile(folder) });
+        if let Some(directory) = &self.profile {
+            return Ok(Credentials { registry_token, ..Credentials::of_profile(directory) });
         }
         let identity = identity(&self.cert, &self.cert_key)?;
         let issuer = self.secret()?.map(SecretFile::into_issuer);

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
 use muster_client::http::{Credentials, Registry};
 use muster_client::{Client, Error};
-use muster_secret::{Authority, SecretFile, Secrets, Stage};
+use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
 
 use crate::connect::Connect;
@@ -166,20 +166,24 @@ async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -
 }
 
 /// Writes the files with which a client is this user.
-pub(crate) async fn write_profile(connect: &Connect, user: &str, folder: &Path) -> Result<(), Failure> {
+pub(crate) async fn write_profile(connect: &Connect, user: &str, directory: &Path) -> Result<(), Failure> {
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
     let secrets = connect.secret()?.ok_or_else(no_secret)?.current();
     let missing = || Failure::new(Status::NotFound, format!("there is no user {user}; `muster user add` adds one"));
     let generation = connect.client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) = secrets.newest().issue_to_user(user, &generation).map_err(failed)?.to_pem();
     let own_authorities = connect.certificates()?.ca.map(fs::read_to_string).transpose()?.unwrap_or_default();
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|error| Failure::of_file(folder, &error))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(|error| Failure::of_file(directory, &error))?;
     let files = [("ca.pem", authorities(&secrets) + &own_authorities), ("cert.pem", certificate), ("key.pem", key)];
-    files.iter().try_for_each(|(name, content)| write_private(&folder.join(name), content))
+    files.iter().try_for_each(|(name, content)| write_private(&directory.join(name), content))
 }
 
 fn authorities(secrets: &Secrets) -> String {
-    secrets.authorities().iter().map(Authority::pem).collect()
+    secrets.authorities().iter().map(CertificateAuthority::pem).collect()
 }
 
 fn read(file: &Path) -> Result<SecretFile, Failure> {
@@ -190,8 +194,8 @@ fn read(file: &Path) -> Result<SecretFile, Failure> {
 fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
     let write = || -> io::Result<()> {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-        let folder = path.parent().unwrap_or(&path);
-        let mut file = NamedTempFile::new_in(folder)?;
+        let directory = path.parent().unwrap_or(&path);
+        let mut file = NamedTempFile::new_in(directory)?;
         if let Ok(old) = path.metadata() {
             fchown(&file, Some(old.uid()), Some(old.gid()))?;
             file.as_file().set_permissions(old.permissions())?;
@@ -199,7 +203,7 @@ fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
         file.write_all(content.as_bytes())?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     };
     write().map_err(|error| failed(format!("cannot write {}: {error}", path.display())))
 }

@@ -46,7 +46,7 @@ enum UserCommand {
     /// Set a user's password, and end that user's profiles and tokens
     Passwd { name: String },
     /// Write the credentials of an application: ca.pem, cert.pem and key.pem. It needs --secret
-    Profile { name: String, folder: PathBuf },
+    Profile { name: String, directory: PathBuf },
     /// Revoke all profiles and tokens of a user
     Logout { name: String },
     /// Give a role to a user
@@ -77,9 +77,9 @@ impl User {
         let client = &connect.client()?;
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
             UserCommand::List => return list(client, format).await,
-            UserCommand::Profile { name, folder } => {
-                secret::write_profile(connect, &name, &folder).await?;
-                return report(&format!("wrote the profile of {name} to {}", folder.display()), format);
+            UserCommand::Profile { name, directory } => {
+                secret::write_profile(connect, &name, &directory).await?;
+                return report(&format!("wrote the profile of {name} to {}", directory.display()), format);
             }
             UserCommand::Logout { name } => {
                 (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })

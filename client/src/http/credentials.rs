@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_common::tls::{self, ANY_SERVER, AUTHORITY_PREFIX, FileError, Issuer, Renewing};
+use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, FileError, Issuer, Renewing};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
@@ -45,8 +45,8 @@ pub enum Login {
 
 impl Credentials {
     /// The credentials in a folder from `muster user profile`.
-    pub fn of_profile(folder: impl AsRef<Path>) -> Self {
-        let file = |name| folder.as_ref().join(name);
+    pub fn of_profile(directory: impl AsRef<Path>) -> Self {
+        let file = |name| directory.as_ref().join(name);
         Self { ca: Some(file("ca.pem")), identity: Some((file("cert.pem"), file("key.pem"))), ..Self::default() }
     }
 
@@ -142,7 +142,7 @@ fn verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rust
 
 /// The authorities that may sign [`ANY_SERVER`]. A company's authority might sign that name for any of its users.
 fn of_secrets(all: &RootCertStore) -> Arc<RootCertStore> {
-    let roots = all.roots.iter().filter(|root| String::from_utf8_lossy(&root.subject).contains(AUTHORITY_PREFIX));
+    let roots = all.roots.iter().filter(|root| String::from_utf8_lossy(&root.subject).contains(CA_PREFIX));
     Arc::new(roots.cloned().collect())
 }
 

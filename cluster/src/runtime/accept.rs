@@ -254,7 +254,7 @@ impl Acceptor {
             }
             PrefaceFailure::NotSealed => &self.counters.streams_unsealed,
             PrefaceFailure::Handshake(HandshakeError::UnknownKey) => &self.counters.streams_unknown_key,
-            PrefaceFailure::Handshake(HandshakeError::BadSeal | HandshakeError::Damaged) => {
+            PrefaceFailure::Handshake(HandshakeError::BadSeal | HandshakeError::Corrupt) => {
                 &self.counters.streams_bad_seal
             }
             PrefaceFailure::Handshake(HandshakeError::OtherCluster) => &self.counters.refused_other_cluster,

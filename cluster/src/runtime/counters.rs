@@ -84,7 +84,7 @@ counters! {
     /// Connections closed because they did not decrypt, or replayed an earlier one.
     streams_bad_seal,
     /// Streams that ended because of a wrong checksum.
-    streams_damaged,
+    streams_corrupt,
     /// Requests about the keys.
     key_requests,
     /// Streams refused because they belong to another cluster.

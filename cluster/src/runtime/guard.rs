@@ -74,8 +74,8 @@ impl Guard {
         match self {
             Self::Seal(_) => HandshakeError::BadSeal,
             Self::Checksum(counters) => {
-                counters.streams_damaged.add(1);
-                HandshakeError::Damaged
+                counters.streams_corrupt.add(1);
+                HandshakeError::Corrupt
             }
         }
     }

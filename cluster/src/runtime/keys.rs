@@ -85,8 +85,8 @@ impl KeyStore for KeyFile {
             let _ = fs::remove_file(&fresh);
             return Err(describe(error));
         }
-        let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
@@ -190,8 +190,8 @@ mod tests {
 
     #[test]
     fn a_key_file_is_readable_by_its_owner_only() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = KeyFile::new(folder.path().join("keys"));
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = KeyFile::new(directory.path().join("keys"));
         assert!(matches!(file.read(), Err(ReadKeysError::Io { .. })));
         let ring = Keyring::sealed(Key::new([7; 32])).after(&Change::Add(Entry::Plain)).unwrap();
         // The parser refuses keys of 32 equal bytes, because they are placeholders.
@@ -200,9 +200,9 @@ mod tests {
         let ring = Keyring::sealed(Key::new(std::array::from_fn(|at| at as u8)));
         file.store(&ring).unwrap();
         assert_eq!(file.read().unwrap(), ring);
-        let mode = fs::metadata(folder.path().join("keys")).unwrap().permissions().mode();
+        let mode = fs::metadata(directory.path().join("keys")).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[tokio::test]
@@ -223,8 +223,8 @@ mod tests {
 
     #[tokio::test]
     async fn keys_that_cannot_be_saved_do_not_change() {
-        let folder = tempfile::tempdir().unwrap();
-        let missing = KeyFile::new(folder.path().join("none").join("keys"));
+        let directory = tempfile::tempdir().unwrap();
+        let missing = KeyFile::new(directory.path().join("none").join("keys"));
         let keys = Arc::new(SharedKeyring::new(Keyring::sealed(Key::new([1; 32])), Some(Box::new(missing))));
         let change = Change::Add(Entry::Key(Key::new([2; 32])));
         assert!(matches!(keys.change(&change).await, Err(ChangeKeysError::Store(_))));

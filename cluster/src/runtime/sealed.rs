@@ -59,7 +59,7 @@ pub(super) enum HandshakeError {
     #[error("the stream does not decrypt")]
     BadSeal,
     #[error("a checksum on the stream is wrong")]
-    Damaged,
+    Corrupt,
 }
 
 impl From<HandshakeError> for io::Error {

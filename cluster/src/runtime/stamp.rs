@@ -41,7 +41,7 @@ impl StampFile {
         Self { path: path.into() }
     }
 
-    fn damaged(&self, what: &str) -> io::Error {
+    fn corrupt(&self, what: &str) -> io::Error {
         let text = format!(
             "the stamp file {} is damaged ({what}); restore it, or remove it and start under a new id",
             self.path.display()
@@ -57,14 +57,14 @@ impl StampStore for StampFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Stamp::ZERO),
             Err(error) => return Err(error),
         };
-        let bytes: [u8; LEN] = bytes.try_into().map_err(|_| self.damaged("its length is wrong"))?;
+        let bytes: [u8; LEN] = bytes.try_into().map_err(|_| self.corrupt("its length is wrong"))?;
         let (head, sum) = bytes.split_at(LEN - 8);
         if sum != checksum(head) {
-            return Err(self.damaged("its checksum is wrong"));
+            return Err(self.corrupt("its checksum is wrong"));
         }
         let (magic, stamp) = head.split_at(8);
         if magic != MAGIC {
-            return Err(self.damaged("this version does not know its format"));
+            return Err(self.corrupt("this version does not know its format"));
         }
         let mut bits = [0; 8];
         bits.copy_from_slice(stamp);
@@ -86,8 +86,8 @@ impl StampStore for StampFile {
         drop(file);
         fs::rename(&fresh, &self.path)?;
         // The directory contains the new name.
-        let folder = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
@@ -132,20 +132,20 @@ mod tests {
 
     #[test]
     fn a_stamp_is_read_as_it_was_saved() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = StampFile::new(folder.path().join("stamp"));
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = StampFile::new(directory.path().join("stamp"));
         assert_eq!(file.load().unwrap(), Stamp::ZERO);
         for bits in [1, u64::MAX, 77] {
             file.store(Stamp::from_bits(bits)).unwrap();
-            assert_eq!(StampFile::new(folder.path().join("stamp")).load().unwrap(), Stamp::from_bits(bits));
+            assert_eq!(StampFile::new(directory.path().join("stamp")).load().unwrap(), Stamp::from_bits(bits));
         }
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
     fn changed_and_truncated_files_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("stamp");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("stamp");
         let mut file = StampFile::new(&path);
         file.store(Stamp::from_bits(42)).unwrap();
         let good = fs::read(&path).unwrap();
@@ -161,8 +161,8 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = StampFile::new(folder.path().join("none").join("stamp"));
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = StampFile::new(directory.path().join("none").join("stamp"));
         assert!(file.store(Stamp::from_bits(1)).is_err());
     }
 }

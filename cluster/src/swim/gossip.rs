@@ -194,7 +194,7 @@ impl Swim {
             Err(OpenError::UnknownKey) => self.stats.unknown_keys += 1,
             Err(OpenError::BadSeal) => self.stats.bad_seals += 1,
             Err(OpenError::Replayed) => self.stats.replayed += 1,
-            Err(OpenError::Damaged) => self.stats.damaged += 1,
+            Err(OpenError::Corrupt) => self.stats.corrupt += 1,
         }
         None
     }

@@ -193,7 +193,7 @@ pub struct Stats {
     /// Packets and frames dropped because they belong to a cluster with another name.
     pub foreign_cluster: u64,
     /// Packets dropped because their checksum is wrong.
-    pub damaged: u64,
+    pub corrupt: u64,
     /// Packets dropped because they are not encrypted.
     pub unsealed: u64,
     /// Packets dropped because they are encrypted with an unknown key.

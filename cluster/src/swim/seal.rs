@@ -50,7 +50,7 @@ pub(super) enum OpenError {
     /// It arrived before.
     Replayed,
     /// It is not encrypted and its checksum is wrong.
-    Damaged,
+    Corrupt,
 }
 
 /// Encrypts and decrypts packets.
@@ -112,7 +112,7 @@ impl Seals {
             out.extend_from_slice(packet);
             return match (self.ring.takes_plain(), sum::holds(packet)) {
                 (false, _) => Err(OpenError::Plain),
-                (true, false) => Err(OpenError::Damaged),
+                (true, false) => Err(OpenError::Corrupt),
                 (true, true) => Ok(true),
             };
         }

@@ -153,8 +153,8 @@ fn stream_records() -> Vec<Vec<u8>> {
 /// Files with a stamp: valid, in a later format, truncated and empty.
 #[cfg(feature = "runtime")]
 fn stamps() -> Vec<Vec<u8>> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("stamp");
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("stamp");
     let written = |bits: u64| {
         StampFile::new(&path).store(muster_cluster::swim::Stamp::from_bits(bits)).expect("it is written");
         fs::read(&path).expect("it can be read")
@@ -210,10 +210,10 @@ fn initial_inputs_can_be_created() {
         #[cfg(feature = "runtime")]
         ("stamp", stamps()),
     ] {
-        let folder = corpus().join(target);
-        fs::create_dir_all(&folder).expect("a folder");
+        let directory = corpus().join(target);
+        fs::create_dir_all(&directory).expect("a folder");
         for (number, input) in inputs.iter().enumerate() {
-            fs::write(folder.join(format!("seed-{number}")), input).expect("it is written");
+            fs::write(directory.join(format!("seed-{number}")), input).expect("it is written");
         }
     }
 }

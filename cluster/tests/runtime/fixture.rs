@@ -20,7 +20,7 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 pub(crate) struct Node {
     pub(crate) cluster: Cluster,
     pub(crate) streams: mpsc::Receiver<IncomingStream>,
-    pub(crate) folder: TempDir,
+    pub(crate) directory: TempDir,
 }
 
 /// The settings of a member.
@@ -29,7 +29,7 @@ pub(crate) struct Plan {
     pub(crate) id: Uuid,
     pub(crate) seeds: Vec<String>,
     pub(crate) limits: Limits,
-    pub(crate) folder: TempDir,
+    pub(crate) directory: TempDir,
     pub(crate) metadata: &'static str,
     pub(crate) keys: Keyring,
 }
@@ -41,7 +41,7 @@ impl Plan {
             id: Uuid::from_u128(id),
             seeds: Vec::new(),
             limits: Limits::default(),
-            folder: tempfile::tempdir().expect("a directory"),
+            directory: tempfile::tempdir().expect("a directory"),
             metadata: "",
             keys: Keyring::default(),
         }
@@ -59,14 +59,14 @@ impl Plan {
 
     pub(crate) async fn start_on(self, udp: UdpSocket, tcp: TcpListener) -> Node {
         let address = tcp.local_addr().expect("an address");
-        let stamps = StampFile::new(self.folder.path().join("stamp"));
+        let stamps = StampFile::new(self.directory.path().join("stamp"));
         let mut options = Options::new(config(self.name), self.id, address, stamps);
         options.seeds = self.seeds;
         options.limits = self.limits;
         options.metadata = self.metadata.into();
         options.keys = self.keys;
         let (cluster, streams) = Cluster::start(options, udp, tcp).await.expect("the member starts");
-        Node { cluster, streams, folder: self.folder }
+        Node { cluster, streams, directory: self.directory }
     }
 }
 

@@ -63,10 +63,10 @@ async fn a_restarted_member_has_a_newer_stamp() {
     let id = goes.id();
     let first = incarnation(goes.id());
     goes.cluster.stop().await;
-    let stored = StampFile::new(goes.folder.path().join("stamp")).load().expect("a stamp");
+    let stored = StampFile::new(goes.directory.path().join("stamp")).load().expect("a stamp");
     assert_eq!(Some(stored), first, "the stamp was used before it was saved");
     let seeds = [stays.cluster.local_address()];
-    let back = Plan { folder: goes.folder, ..Plan::new(2) }.seeds(seeds).start().await;
+    let back = Plan { directory: goes.directory, ..Plan::new(2) }.seeds(seeds).start().await;
     let has_newer_stamp = |view: &muster_cluster::runtime::View| {
         view.member(id).is_some_and(|member| Some(member.incarnation) > first && member.state == MemberState::Alive)
     };

@@ -44,16 +44,16 @@ fn write(mut command: Command, dir: &Path) -> io::Result<()> {
     fs::create_dir_all(&pages)?;
     clap_mangen::generate_to(command.clone(), pages)?;
     let name = command.get_name().to_owned();
-    for (shell, folder) in COMPLETIONS {
+    for (shell, directory) in COMPLETIONS {
         // The generator panics if it cannot write, so it writes to memory first.
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut command, &name, &mut script);
         // For bash, clap_complete 4.6 spells a hyphen in the program's name in two ways, and then finds no subcommand.
         let script =
             String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
-        let folder = dir.join(folder);
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join(shell.file_name(&name)), script)?;
+        let directory = dir.join(directory);
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join(shell.file_name(&name)), script)?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub const ANY_SERVER: &str = "server.muster.invalid";
 
 /// The name of a secret's authority begins with this.
-pub const AUTHORITY_PREFIX: &str = "Muster authority ";
+pub const CA_PREFIX: &str = "Muster authority ";
 
 /// Makes the certificates of a client on demand.
 pub trait Issuer: fmt::Debug + Send + Sync {

@@ -17,8 +17,8 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use muster_common::rare::RareWarning;
-use muster_common::tls::{self, AUTHORITY_PREFIX, FileError, Renewing};
-use muster_secret::{Authority, SecretFile, Secrets};
+use muster_common::tls::{self, CA_PREFIX, FileError, Renewing};
+use muster_secret::{CertificateAuthority, SecretFile, Secrets};
 use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
 use rustls::server::WebPkiClientVerifier;
@@ -249,7 +249,7 @@ impl Tls {
         };
         let mut client_authorities = setup.client_authorities.clone();
         client_authorities
-            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(Authority::der));
+            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(CertificateAuthority::der));
         let clients = match client_authorities {
             none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
             some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
@@ -297,7 +297,7 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
 
 /// Waits until a rotation has removed the secret that signed a client's certificate, or has begun to demand TLS.
 pub(crate) async fn revoked(tls: Option<&Tls>, peer: &Peer) {
-    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(AUTHORITY_PREFIX));
+    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(CA_PREFIX));
     let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
     let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {
         return std::future::pending().await;

@@ -175,9 +175,9 @@ mod tests {
         let text = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
         assert_eq!(text.len(), 28);
         for at in 0..text.len() {
-            let mut damaged = text.clone().into_bytes();
-            damaged[at] = if damaged[at] == b'A' { b'B' } else { b'A' };
-            assert_eq!(Seen::from_context(&String::from_utf8(damaged).unwrap(), KEY, 0), Err(ContextError), "{at}");
+            let mut corrupt = text.clone().into_bytes();
+            corrupt[at] = if corrupt[at] == b'A' { b'B' } else { b'A' };
+            assert_eq!(Seen::from_context(&String::from_utf8(corrupt).unwrap(), KEY, 0), Err(ContextError), "{at}");
         }
         assert_eq!(Seen::from_context(&text, b"cart/8", 0), Err(ContextError));
         let forged = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);

@@ -257,8 +257,8 @@ impl Run {
 
 #[test]
 fn transcripts_match() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
-    let scripts = Vec::from_iter(std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
+    let scripts = Vec::from_iter(std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()));
     assert!(scripts.len() >= 5, "only {} scripts were found", scripts.len());
     for path in scripts {
         let written = std::fs::read_to_string(&path).unwrap();

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use muster_api::users::ROOT;
 use muster_cluster::keyring::{Key, KeyName};
-use muster_common::tls::{self, ANY_SERVER, AUTHORITY_PREFIX};
+use muster_common::tls::{self, ANY_SERVER, CA_PREFIX};
 use p256::pkcs8::EncodePrivateKey;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{
@@ -26,7 +26,7 @@ const SERVER_DAYS: u32 = 30;
 const PROFILE_DAYS: u32 = 3_650;
 
 /// Signs certificates.
-pub struct Authority {
+pub struct CertificateAuthority {
     secret: KeyName,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
@@ -37,7 +37,7 @@ pub struct Issued {
     key: KeyPair,
 }
 
-impl Authority {
+impl CertificateAuthority {
     pub(crate) fn derive(secret: &Key) -> Result<Self, String> {
         let derive = || {
             let mut params = CertificateParams::default();
@@ -107,7 +107,7 @@ impl Authority {
 }
 
 fn name_of(secret: KeyName) -> String {
-    format!("{AUTHORITY_PREFIX}{secret}")
+    format!("{CA_PREFIX}{secret}")
 }
 
 /// P-256, because browsers do not accept Ed25519. A change here would end all profiles.
@@ -120,7 +120,7 @@ fn derive_key(secret: &Key) -> Result<KeyPair, Box<dyn Error>> {
 }
 
 /// Shows no key.
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name())
     }

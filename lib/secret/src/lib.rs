@@ -15,7 +15,7 @@ mod authority;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use authority::{Authority, GENERATION, Issued};
+pub use authority::{CertificateAuthority, GENERATION, Issued};
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
 use muster_common::tls::{FileError, Issuer, Renewing};
 use ring::rand::SystemRandom;
@@ -32,7 +32,7 @@ const OLD_ADDED_COMMENT: &str = "# The second secret is new. The next step of th
 pub struct Secrets {
     keyring: Keyring,
     /// One for each secret. There is at least one.
-    authorities: Vec<Authority>,
+    authorities: Vec<CertificateAuthority>,
     stage: Stage,
 }
 
@@ -99,7 +99,7 @@ impl Secrets {
             [Entry::Key(_), Entry::Key(_)] => stage,
             _ => return Err("it must hold one secret, or two in a rotation; `muster secret new` makes one".to_owned()),
         };
-        let authorities = keyring.keys().map(Authority::derive).collect::<Result<_, _>>()?;
+        let authorities = keyring.keys().map(CertificateAuthority::derive).collect::<Result<_, _>>()?;
         Ok(Self { keyring, authorities, stage })
     }
 
@@ -159,17 +159,17 @@ impl Secrets {
     }
 
     /// All authorities that are trusted.
-    pub fn authorities(&self) -> &[Authority] {
+    pub fn authorities(&self) -> &[CertificateAuthority] {
         &self.authorities
     }
 
     /// The authority that all servers and clients trust by now.
-    pub fn in_use(&self) -> &Authority {
+    pub fn in_use(&self) -> &CertificateAuthority {
         &self.authorities[0]
     }
 
     /// The authority that outlasts the rotation.
-    pub fn newest(&self) -> &Authority {
+    pub fn newest(&self) -> &CertificateAuthority {
         self.authorities.last().filter(|_| self.stage == Stage::Added).unwrap_or(self.in_use())
     }
 }
@@ -217,7 +217,7 @@ impl Issuer for Secrets {
 
 impl Issuer for SecretFile {
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        self.current().authorities.iter().map(Authority::der).collect()
+        self.current().authorities.iter().map(CertificateAuthority::der).collect()
     }
 
     fn identity(&self) -> Option<CertifiedKey> {

@@ -125,7 +125,7 @@ pub(super) async fn admit(
     let data = match has_data {
         Ok(()) if app.keyspace.is_in_touch() => Data::Current,
         Ok(()) => Data::Outdated,
-        Err(_) if app.admin.view.roster().has_users() => Data::MissingWithUsers,
+        Err(_) if app.admin.view.member_list().has_users() => Data::MissingWithUsers,
         Err(_) => Data::Missing,
     };
 

@@ -9,7 +9,7 @@ use muster_listener::Tls;
 use tokio::sync::watch;
 
 use super::AppState;
-use crate::members::roster::Card;
+use crate::members::member_list::NodeMetadata;
 use crate::model::Author;
 use crate::model::users::{Secrets, UserChange, Users};
 
@@ -28,11 +28,11 @@ pub(super) async fn keep_users_required(app: Weak<AppState>) {
 }
 
 /// Tells joining nodes through gossip whether the cluster has users. Runs until the node has stopped.
-pub(super) async fn announce_users(mut users: watch::Receiver<Arc<Users>>, card: watch::Sender<Card>) {
+pub(super) async fn announce_users(mut users: watch::Receiver<Arc<Users>>, metadata: watch::Sender<NodeMetadata>) {
     users.mark_changed();
     while users.changed().await.is_ok() {
         let has_users = users.borrow().enabled;
-        card.send_if_modified(|card| std::mem::replace(&mut card.has_users, has_users) != has_users);
+        metadata.send_if_modified(|metadata| std::mem::replace(&mut metadata.has_users, has_users) != has_users);
     }
 }
 

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::address::OwnAddress;
 use super::context::Context;
-use super::roster::{Card, Phase, Roster};
+use super::member_list::{MemberList, NodeMetadata, Phase};
 use crate::members::secret;
 use crate::model::ClusterVersion;
 
@@ -43,11 +43,11 @@ pub struct Gossip {
     /// The protocol.
     pub cluster: Cluster,
     /// All known members, this node included. Changes only when more than times have changed.
-    pub members: watch::Receiver<Arc<Roster>>,
+    pub members: watch::Receiver<Arc<MemberList>>,
     /// The metadata of this node, see [`Self::publish`].
-    pub(crate) own: watch::Sender<Card>,
+    pub(crate) own: watch::Sender<NodeMetadata>,
     /// The last change of `own` that it has seen is the one from the start.
-    published: watch::Receiver<Card>,
+    published: watch::Receiver<NodeMetadata>,
     place: OwnAddress,
     peer_at: SocketAddr,
     http_at: SocketAddr,
@@ -70,7 +70,7 @@ impl Gossip {
         context.keep_place(place).await;
         let flags = &context.flags;
         let is_new = context.with_identity(|identity| identity.is_new()).await;
-        let own = Card {
+        let own = NodeMetadata {
             name: flags.name.clone(),
             http: context.http_name(http_at, place.host),
             cluster_id,
@@ -139,9 +139,9 @@ impl Gossip {
 }
 
 /// The members as the protocol sees them, until it stops.
-fn follow(cluster: &Cluster) -> watch::Receiver<Arc<Roster>> {
+fn follow(cluster: &Cluster) -> watch::Receiver<Arc<MemberList>> {
     let mut views = cluster.members();
-    let read = |view: &View| Arc::new(Roster::of(&view.members));
+    let read = |view: &View| Arc::new(MemberList::of(&view.members));
     let (members, seen) = watch::channel(read(&views.borrow_and_update().clone()));
     tokio::spawn(async move {
         while views.changed().await.is_ok() {
@@ -172,7 +172,7 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
             ("socket_full", metrics.datagrams_dropped),
             ("socket_error", metrics.datagram_errors),
             ("malformed", swim.malformed),
-            ("damaged", swim.damaged + metrics.streams_damaged),
+            ("damaged", swim.corrupt + metrics.streams_corrupt),
             ("other_cluster", swim.foreign_cluster + metrics.refused_other_cluster),
             ("unsealed", swim.unsealed + metrics.streams_unsealed),
             ("unknown_key", swim.unknown_keys + metrics.streams_unknown_key),

@@ -81,7 +81,7 @@ pub enum IdentityError {
     },
     /// The file is damaged.
     #[error("{path} is damaged ({cause}); restore it. Otherwise {KEEP_DATA_DIR}")]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// The parser's error.
@@ -136,13 +136,13 @@ impl Identity {
         struct FormatVersion {
             version: u32,
         }
-        let damaged = |cause| IdentityError::Damaged { path: path.clone(), cause };
-        let (object, vouched) = json_file::parse(&text).map_err(damaged)?;
-        let head = FormatVersion::deserialize(&object).map_err(damaged)?;
+        let corrupt = |cause| IdentityError::Corrupt { path: path.clone(), cause };
+        let (object, vouched) = json_file::parse(&text).map_err(corrupt)?;
+        let head = FormatVersion::deserialize(&object).map_err(corrupt)?;
         if head.version > VERSION {
             return Err(IdentityError::Newer { path, found: head.version });
         }
-        let mut content: Content = serde_json::from_value(object).map_err(damaged)?;
+        let mut content: Content = serde_json::from_value(object).map_err(corrupt)?;
         content.peers.retain(|peer| {
             let sound = peer.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
             if !sound {

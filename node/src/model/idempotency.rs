@@ -15,13 +15,13 @@ pub struct Remembered {
     /// The outcome of the write.
     pub outcome: Outcome,
     /// The stamp of its log entry.
-    pub stamp_ms: u64,
+    pub log_time_ms: u64,
 }
 
 impl Remembered {
     /// Whether the record has expired. Every replica decides this alike, even if it removes the record later.
     pub fn is_forgotten(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.stamp_ms) >= REMEMBERED_MS
+        now_ms.saturating_sub(self.log_time_ms) >= REMEMBERED_MS
     }
 
     /// The outcome for another write with the same key.
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn a_retry_gets_the_same_outcome_for_ten_minutes() {
         let outcome = Outcome::PrefixDeleted { revision: 7, deleted: 2 };
-        let remembered = Remembered { digest: 1, outcome: outcome.clone(), stamp_ms: 1_000 };
+        let remembered = Remembered { digest: 1, outcome: outcome.clone(), log_time_ms: 1_000 };
         assert_eq!(remembered.answer(1), outcome);
         assert_eq!(remembered.answer(2), Outcome::IdempotencyMismatch);
         assert!(!remembered.is_forgotten(0), "an older stamp expires nothing");

@@ -50,7 +50,7 @@ pub struct Timer {
     /// The lease may end from this moment on.
     pub deadline: Instant,
     /// The stamp of the entry that granted or last renewed it, in milliseconds.
-    stamp_ms: u64,
+    log_time_ms: u64,
     /// The term in which it was granted, if this node has applied the grant since its start.
     pub granted_in: Option<u64>,
     /// Whether an outage has moved the deadline since the last renewal.
@@ -59,13 +59,13 @@ pub struct Timer {
 
 impl Timer {
     /// Starts the time of a lease whose last entry in the log has this stamp.
-    pub fn new(ttl: Duration, is_of_a_key: bool, stamp_ms: u64, now: Instant) -> Self {
+    pub fn new(ttl: Duration, is_of_a_key: bool, log_time_ms: u64, now: Instant) -> Self {
         let ttl = ttl.min(MAX_TTL);
         Self {
             ttl,
             is_logged: is_of_a_key || ttl >= LONG,
             deadline: now + ttl,
-            stamp_ms,
+            log_time_ms,
             granted_in: None,
             was_postponed: false,
         }
@@ -107,15 +107,15 @@ impl Lessor {
         self.sort();
     }
 
-    /// Takes over as the leader of a term, unless it has done so already. `stamp_ms` is the last applied stamp.
-    pub fn lead(&mut self, term: u64, stamp_ms: u64, now: Instant) {
+    /// Takes over as the leader of a term, unless it has done so already. `log_time_ms` is the last applied stamp.
+    pub fn lead(&mut self, term: u64, log_time_ms: u64, now: Instant) {
         if self.term >= Some(term) {
             return;
         }
         self.term = Some(term);
         // No earlier leader can have renewed a lease that was granted in this term.
         for timer in self.timers.values_mut().filter(|timer| timer.granted_in != Some(term)) {
-            let age = Duration::from_millis(stamp_ms.saturating_sub(timer.stamp_ms));
+            let age = Duration::from_millis(log_time_ms.saturating_sub(timer.log_time_ms));
             timer.deadline = match timer.is_logged {
                 // This node may have started long after the grant. Stamps never run faster than time.
                 true => timer.deadline.min(now + timer.ttl.saturating_sub(age)),
@@ -176,20 +176,20 @@ mod tests {
         let start = Instant::now();
         let mut lessor = Lessor::default();
         let mut now = start;
-        let mut stamp_ms = 0;
+        let mut log_time_ms = 0;
         let mut given = String::new();
         let seconds = |text: &str| Duration::from_secs(text.parse().unwrap());
         for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
             given += &format!("{line}\n");
             match line.split(' ').collect::<Vec<_>>()[..] {
                 [">", "at", time] => now = start + seconds(time),
-                [">", "stamp", time] => stamp_ms = seconds(time).as_millis() as u64,
+                [">", "stamp", time] => log_time_ms = seconds(time).as_millis() as u64,
                 [">", kind @ ("grant" | "ttl"), id, ttl] => {
-                    lessor.set(id.parse().unwrap(), Some(Timer::new(seconds(ttl), kind == "ttl", stamp_ms, now)));
+                    lessor.set(id.parse().unwrap(), Some(Timer::new(seconds(ttl), kind == "ttl", log_time_ms, now)));
                 }
                 [">", "contact"] => lessor.handle_contact(now),
                 [">", "end", id] => lessor.set(id.parse().unwrap(), None),
-                [">", "lead", term] => lessor.lead(term.parse().unwrap(), stamp_ms, now),
+                [">", "lead", term] => lessor.lead(term.parse().unwrap(), log_time_ms, now),
                 [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {
                     Some(timer) => {
                         given += &format!("until {:?}, in the log: {}\n", timer.deadline - start, timer.is_logged)

@@ -45,7 +45,7 @@ impl SessionOwner {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SessionOutcomes {
     settled_below: u64,
-    stamp_ms: u64,
+    log_time_ms: u64,
     outcomes: BTreeMap<u64, SessionWrite>,
 }
 
@@ -84,7 +84,7 @@ impl SessionOutcomes {
 
     /// Adds the outcome of a write, and forgets those that the write declares settled.
     pub fn remember(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
-        self.stamp_ms = self.stamp_ms.max(now_ms);
+        self.log_time_ms = self.log_time_ms.max(now_ms);
         self.settled_below = self.settled_below.max(id.settled_below);
         self.outcomes.insert(id.number, write);
         while let Some(lowest) = self.outcomes.first_entry()
@@ -98,10 +98,10 @@ impl SessionOutcomes {
     pub fn restore(
         &mut self,
         settled_below: u64,
-        stamp_ms: u64,
+        log_time_ms: u64,
         outcomes: impl IntoIterator<Item = (u64, SessionWrite)>,
     ) {
-        self.stamp_ms = self.stamp_ms.max(stamp_ms);
+        self.log_time_ms = self.log_time_ms.max(log_time_ms);
         self.settled_below = self.settled_below.max(settled_below);
         self.outcomes.extend(outcomes);
         self.outcomes = self.outcomes.split_off(&self.settled_below);
@@ -113,8 +113,8 @@ impl SessionOutcomes {
     }
 
     /// The stamp of the last entry with a write of this session.
-    pub fn stamp_ms(&self) -> u64 {
-        self.stamp_ms
+    pub fn log_time_ms(&self) -> u64 {
+        self.log_time_ms
     }
 
     /// The remembered outcomes within a range of numbers.
@@ -124,7 +124,7 @@ impl SessionOutcomes {
 
     /// Whether the session was idle for so long that its client may be gone.
     pub fn is_forgotten(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.stamp_ms) >= REMEMBERED_MS
+        now_ms.saturating_sub(self.log_time_ms) >= REMEMBERED_MS
     }
 }
 

@@ -102,8 +102,11 @@ pub fn outlives_members(name: &str) -> bool {
 }
 
 /// Whether only the disk limits the history at this stamp.
-pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, stamp_ms: u64) -> bool {
-    configuration.get(RETENTION_PAUSED).and_then(|until| until.parse().ok()).is_some_and(|until: u64| stamp_ms < until)
+pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, log_time_ms: u64) -> bool {
+    configuration
+        .get(RETENTION_PAUSED)
+        .and_then(|until| until.parse().ok())
+        .is_some_and(|until: u64| log_time_ms < until)
 }
 
 /// The name of the entry for a removed node.

@@ -63,7 +63,7 @@ enum Finding {
 pub(super) async fn run(mut election: Election, mut context: Context) {
     let view = context.view.clone();
     let mut leadership = view.leadership();
-    let mut roster = view.roster.clone();
+    let mut member_list = view.member_list.clone();
     let mut membership = view.raft.server_metrics();
     if view.eligibility.clone().wait_for(|now| now.may_campaign).await.is_err() {
         return;
@@ -129,7 +129,7 @@ pub(super) async fn run(mut election: Election, mut context: Context) {
             },
             changed = leadership.changed() => if changed.is_err() { return },
             changed = membership.changed() => if changed.is_err() { return },
-            changed = roster.changed() => if changed.is_err() { return },
+            changed = member_list.changed() => if changed.is_err() { return },
             peer = view.contact.broken() => {
                 log::debug!("a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && examined.insert(peer) {
@@ -178,7 +178,7 @@ impl Known {
         election.handle(now, Input::RoundTrip(view.round_trips.longest()));
         self.refresh_leader(view, election, now);
         if let Some(leader) = self.leadership.0.filter(|leader| *leader != view.me())
-            && let Some(entry) = view.roster().members.get(&leader)
+            && let Some(entry) = view.member_list().members.get(&leader)
             && entry.state != MemberState::Alive
             && self.suspected.insert(leader, entry.incarnation) != Some(entry.incarnation)
         {

@@ -149,7 +149,8 @@ pub(super) async fn take_snapshot(raft: &Raft) -> Option<u64> {
 
 /// For each node that is away or behind, the last entry that can be purged without harm to it.
 fn claims_of_nodes(view: &ClusterView, absences: &mut Absences, purged: u64) -> Vec<u64> {
-    let members = view.roster().members.iter().map(|(id, entry)| (*id, entry.state == MemberState::Alive)).collect();
+    let members =
+        view.member_list().members.iter().map(|(id, entry)| (*id, entry.state == MemberState::Alive)).collect();
     absences.note(&members, purged, Instant::now());
     let of_absent = absences.awaited(purged, Instant::now()).filter(|id| !view.is_removed(*id)).map(|_| purged);
     let of_replicas = view.matched().into_values().flatten().filter(|matched| *matched >= purged);

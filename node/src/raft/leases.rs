@@ -108,7 +108,7 @@ impl Leases {
         let mut lessor = self.state.lessor();
         let now = Instant::now();
         lessor.handle_contact(now);
-        lessor.lead(applied.term, progress.stamp_ms, now);
+        lessor.lead(applied.term, progress.log_time_ms, now);
         Ok(decide(&mut lessor, now, applied))
     }
 

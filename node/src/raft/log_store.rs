@@ -154,7 +154,7 @@ async fn answer(ask: impl FnOnce(Callback)) -> io::Result<()> {
 fn decode(record: Record) -> Result<Entry, LogError> {
     let index = record.position.index;
     let payload: Payload = postcard::from_bytes(&record.payload)
-        .map_err(|error| LogError::Damaged(format!("entry {index} cannot be decoded: {error}")))?;
+        .map_err(|error| LogError::Corrupt(format!("entry {index} cannot be decoded: {error}")))?;
     Ok(Entry::new(log_id(record.position), payload))
 }
 

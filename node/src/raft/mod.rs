@@ -88,12 +88,12 @@ use tokio_util::task::AbortOnDropHandle;
 use transfer::Transfer;
 use types::{Node, NodeId, Raft};
 use uuid::Uuid;
-pub use view::{ClusterView, EngineRole, RaftMetrics};
+pub use view::{ClusterView, RaftMetrics, RaftRole};
 pub use wire::AdminRefusal;
 use wire::Calls;
 pub(crate) use wire::{CALL_STREAM, Refusal};
 
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
 use crate::storage::{OpenError, Storage};
@@ -171,7 +171,7 @@ impl Replication {
         storage: Arc<Storage>,
         peers: Peers,
         cluster_id: watch::Receiver<Option<Uuid>>,
-        roster: watch::Receiver<Arc<Roster>>,
+        member_list: watch::Receiver<Arc<MemberList>>,
     ) -> Result<Arc<Self>, StartError> {
         let started = Instant::now();
         let heartbeat = options.heartbeat;
@@ -217,7 +217,7 @@ impl Replication {
             started,
             cluster_id,
             contact: Contact::new(),
-            roster,
+            member_list,
             configuration: storage.state().configuration(),
             ring: storage.state().layout(),
             eligibility: eligible,

@@ -397,15 +397,15 @@ async fn append(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome
     if !view.has_majority() {
         return Err(Refusal::NoMajority);
     }
-    let applied = context.progress.borrow().stamp_ms;
+    let applied = context.progress.borrow().log_time_ms;
     let upgrades = prepend_upgrades(context, &mut writes)?;
     let time = view.clock.now();
     let notes_time = *context.noted_time.lock() != (term, time.as_secs()) && view.version() >= ClusterVersion::V3_8;
     if notes_time {
         writes.insert(upgrades, ClusterOperation::NoteTime(time.as_secs()).into());
     }
-    let stamp_ms = context.stamps.lock().next(Instant::now(), term, applied, time);
-    match view.raft.client_write(Batch::new(stamp_ms, writes)).await {
+    let log_time_ms = context.stamps.lock().next(Instant::now(), term, applied, time);
+    match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
         Ok(response) => {
             if notes_time {
                 *context.noted_time.lock() = (term, time.as_secs());
@@ -567,7 +567,7 @@ mod tests {
         timeout(DEADLINE, admitted).await.unwrap();
         let put = || node.proposer.propose(vec![Operation::from(Put::new("k", "v")).into()], Instant::now() + DEADLINE);
 
-        node.change_member(id(2), |member| member.card.version = ClusterVersion(0));
+        node.change_member(id(2), |member| member.metadata.version = ClusterVersion(0));
         put().await.unwrap();
         assert_eq!(node.view.version(), ClusterVersion(0));
         assert!(node.view.why_writes_are_blocked().unwrap().ends_with("upgrade it to 3.4 first"));

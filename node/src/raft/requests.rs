@@ -163,7 +163,7 @@ impl Requests {
         if let Some(why) = self.view.why_writes_are_blocked() {
             return Err(AdminRefusal::Conflict(why));
         }
-        if !self.view.is_replica(id) && !self.view.roster().members.contains_key(&id) {
+        if !self.view.is_replica(id) && !self.view.member_list().members.contains_key(&id) {
             return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
         }
         let name = self.view.name(id);

@@ -226,7 +226,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 fn to_state(entry: Entry) -> io::Result<state::StateEntry> {
     let change = match entry.payload {
         Payload::Blank => StateChange::Nothing,
-        Payload::Normal(command) => StateChange::Writes { stamp_ms: command.stamp_ms, writes: command.writes },
+        Payload::Normal(command) => StateChange::Writes { log_time_ms: command.log_time_ms, writes: command.writes },
         Payload::Membership(membership) => {
             let stored = StoredMembership::new(Some(entry.log_id), membership);
             StateChange::Membership(postcard::to_stdvec(&stored).map_err(io::Error::other)?.into())

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::types::{Node, NodeId, Vote};
 use super::{Compaction, Options, Replication};
-use crate::members::roster::{Card, Roster, RosterEntry};
+use crate::members::member_list::{MemberEntry, MemberList, NodeMetadata};
 use crate::model::ClusterVersion;
 use crate::peers;
 use crate::storage::{Storage, StorageOptions};
@@ -26,7 +26,7 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(20);
 pub(super) struct TestNode {
     pub(super) replication: Arc<Replication>,
     cluster_id: watch::Sender<Option<Uuid>>,
-    gossip: watch::Sender<Arc<Roster>>,
+    gossip: watch::Sender<Arc<MemberList>>,
     _dir: TempDir,
 }
 
@@ -40,8 +40,8 @@ impl std::ops::Deref for TestNode {
 
 impl TestNode {
     /// Changes a member as gossip reports it.
-    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut RosterEntry)) {
-        self.gossip.send_modify(|roster| change(Arc::make_mut(roster).members.get_mut(&id).unwrap()));
+    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut MemberEntry)) {
+        self.gossip.send_modify(|member_list| change(Arc::make_mut(member_list).members.get_mut(&id).unwrap()));
     }
 
     /// Begins to let these nodes vote. It never reaches them, so the change is never committed, and from now on this
@@ -89,8 +89,8 @@ pub(super) async fn start(
 ) -> TestNode {
     let alive = |id| {
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        let entry = RosterEntry {
-            card: Card { version: ClusterVersion::NEWEST, ..Card::default() },
+        let entry = MemberEntry {
+            metadata: NodeMetadata { version: ClusterVersion::NEWEST, ..NodeMetadata::default() },
             peer,
             state: MemberState::Alive,
             incarnation: 1,
@@ -101,8 +101,8 @@ pub(super) async fn start(
         };
         (id, entry)
     };
-    let members: BTreeMap<Uuid, RosterEntry> = others.into_iter().map(alive).collect();
-    let (gossip, roster) = watch::channel(Arc::new(Roster { members }));
+    let members: BTreeMap<Uuid, MemberEntry> = others.into_iter().map(alive).collect();
+    let (gossip, member_list) = watch::channel(Arc::new(MemberList { members }));
     let options = Options {
         id: id(1),
         name: "n1".to_owned(),
@@ -115,7 +115,7 @@ pub(super) async fn start(
     };
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());
     let peers = peers::none(id(1), cluster_id.clone()).await;
-    let replication = Replication::start(options, storage, peers, cluster_id, roster).await.unwrap();
+    let replication = Replication::start(options, storage, peers, cluster_id, member_list).await.unwrap();
     TestNode { replication, cluster_id: belongs, gossip, _dir: dir }
 }
 

@@ -86,7 +86,7 @@ impl Transfer {
     ) -> Result<Uuid, AdminRefusal> {
         let name = self.view.name(to);
         if !voters.contains(&to) {
-            return Err(match self.view.roster().members.contains_key(&to) {
+            return Err(match self.view.member_list().members.contains_key(&to) {
                 true => AdminRefusal::Conflict(format!("{name} does not vote, and only a voter can lead")),
                 false => AdminRefusal::NotFound(format!("there is no member {to}")),
             });
@@ -184,16 +184,17 @@ impl Transfer {
     /// Picks a live voter: a healthy one if possible, then by the length of its log, then by its priority. Voters with a
     /// full disk are left out, because they could order no writes.
     fn best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
-        let roster = self.view.roster();
+        let member_list = self.view.member_list();
         let matched = self.view.matched();
         let health = self.health.current();
         let live = |id: &&Uuid| {
-            roster.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive) || self.view.reached(**id)
+            member_list.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive)
+                || self.view.reached(**id)
         };
         let rank = |id: &Uuid| {
             let index = matched.get(id).copied().flatten();
             let is_healthy = health.report(*id).is_some_and(NodeReport::counts_for_kv);
-            (is_healthy, index, roster.members.get(id).map(|entry| entry.card.priority), *id)
+            (is_healthy, index, member_list.members.get(id).map(|entry| entry.metadata.priority), *id)
         };
         let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));
         others.filter(live).copied().max_by_key(rank)

@@ -68,7 +68,7 @@ pub(crate) struct Node {
 pub(crate) struct Batch {
     /// The cluster's time when the leader proposed this, in milliseconds (see `raft/stamps.rs`). Idempotency keys age
     /// by it. A stamp below an earlier one counts as that one.
-    pub(crate) stamp_ms: u64,
+    pub(crate) log_time_ms: u64,
     /// Applied in this order. Shared, since one entry is cached, sent to every follower and applied.
     #[serde(serialize_with = "serialize_writes", deserialize_with = "deserialize_writes")]
     pub(crate) writes: Arc<[Write]>,
@@ -93,8 +93,8 @@ pub(super) fn log_id(position: Position) -> LogId {
 
 impl Batch {
     /// A batch of these writes.
-    pub(crate) fn new(stamp_ms: u64, writes: Vec<Write>) -> Self {
-        Self { stamp_ms, writes: writes.into() }
+    pub(crate) fn new(log_time_ms: u64, writes: Vec<Write>) -> Self {
+        Self { log_time_ms, writes: writes.into() }
     }
 }
 

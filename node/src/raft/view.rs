@@ -24,7 +24,7 @@ use super::round_trips::RoundTrips;
 use super::snapshot_room::SnapshotShortage;
 use super::types::{LogId, Membership, Node, NodeId, Raft, StoredMembership};
 use crate::clock::ClusterClock;
-use crate::members::roster::{Card, Phase, Roster, RosterEntry};
+use crate::members::member_list::{MemberEntry, MemberList, NodeMetadata, Phase};
 use crate::model::{ClusterVersion, settings};
 use crate::storage::state::Progress;
 use crate::storage::{DiskSpace, DiskState, Position};
@@ -48,14 +48,14 @@ pub struct RaftMetrics {
     /// Index of the last entry that was dropped from the log; 0 while the log is complete.
     pub purged_index: u64,
     /// Whether this node leads, votes, or only replicates; `None` before it is a member.
-    pub role: Option<EngineRole>,
+    pub role: Option<RaftRole>,
     /// Why the engine has stopped, if it has.
     pub stopped: Option<String>,
 }
 
 /// The role of a node in replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineRole {
+pub enum RaftRole {
     /// Orders writes.
     Leader,
     /// Votes.
@@ -72,7 +72,7 @@ pub struct ClusterView {
     pub(super) cluster_id: watch::Receiver<Option<Uuid>>,
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) contact: Contact,
-    pub(super) roster: watch::Receiver<Arc<Roster>>,
+    pub(super) member_list: watch::Receiver<Arc<MemberList>>,
     pub(super) configuration: watch::Receiver<Configuration>,
     pub(super) ring: watch::Receiver<Arc<Layout>>,
     pub(super) eligibility: watch::Receiver<Eligibility>,
@@ -116,8 +116,8 @@ impl ClusterView {
     }
 
     /// The members that gossip knows.
-    pub(crate) fn roster(&self) -> Arc<Roster> {
-        self.roster.borrow().clone()
+    pub(crate) fn member_list(&self) -> Arc<MemberList> {
+        self.member_list.borrow().clone()
     }
 
     /// Follows the replicated configuration.
@@ -137,8 +137,8 @@ impl ClusterView {
 
     /// Whether a node was removed, or says that it is about to leave.
     pub(crate) fn is_departing(&self, id: Uuid) -> bool {
-        let leaves = |entry: &RosterEntry| entry.state.is_live() && entry.card.phase == Phase::Leaving;
-        self.is_removed(id) || self.roster.borrow().members.get(&id).is_some_and(leaves)
+        let leaves = |entry: &MemberEntry| entry.state.is_live() && entry.metadata.phase == Phase::Leaving;
+        self.is_removed(id) || self.member_list.borrow().members.get(&id).is_some_and(leaves)
     }
 
     /// Whether a removed node has nothing left to do here. A live member leaves only after it has given its data of the
@@ -241,11 +241,11 @@ impl ClusterView {
         let membership = metrics.membership_config.membership();
         let me = NodeId(self.me);
         let role = if metrics.state == ServerState::Leader {
-            Some(EngineRole::Leader)
+            Some(RaftRole::Leader)
         } else if membership.voter_ids().any(|id| id == me) {
-            Some(EngineRole::Voter)
+            Some(RaftRole::Voter)
         } else {
-            membership.get_node(&me).map(|_| EngineRole::Learner)
+            membership.get_node(&me).map(|_| RaftRole::Learner)
         };
         let index = |log_id: &Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
         RaftMetrics {
@@ -283,12 +283,12 @@ impl ClusterView {
     }
 
     /// Why a node is too old for this cluster, for people. It may be unable to read the log, so it has to be told.
-    pub(crate) fn why_too_old(&self, id: Uuid, card: &Card) -> Option<String> {
+    pub(crate) fn why_too_old(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
         // All voters know the cluster version, even if gossip has yet to bring their new cards.
-        let is_behind = card.version < self.version() && !self.voters().contains(&id);
+        let is_behind = metadata.version < self.version() && !self.voters().contains(&id);
         let advice =
-            || format!("the cluster version {} needs a newer release; upgrade {}", self.version().0, card.name);
-        card.outdated_warning().or_else(|| is_behind.then(advice))
+            || format!("the cluster version {} needs a newer release; upgrade {}", self.version().0, metadata.name);
+        metadata.outdated_warning().or_else(|| is_behind.then(advice))
     }
 
     /// The index of the entry that contains the present membership.
@@ -307,7 +307,7 @@ impl ClusterView {
 
     /// The name of a member: from its metadata, or else from when it joined, or else its id.
     pub fn name(&self, id: Uuid) -> String {
-        let own = self.roster.borrow().members.get(&id).map(|entry| entry.card.name.clone());
+        let own = self.member_list.borrow().members.get(&id).map(|entry| entry.metadata.name.clone());
         let own = own.filter(|name| !name.is_empty());
         let in_ring = || Some(self.ring.borrow().member(id)?.name.clone());
         own.or_else(|| self.node(id).map(|node| node.name)).or_else(in_ring).unwrap_or_else(|| id.to_string())
@@ -332,8 +332,8 @@ impl ClusterView {
             return BTreeSet::new();
         }
         let mut voters = self.voters();
-        let roster = self.roster.borrow();
-        voters.retain(|id| !roster.members.contains_key(id));
+        let member_list = self.member_list.borrow();
+        voters.retain(|id| !member_list.members.contains_key(id));
         voters
     }
 
@@ -384,11 +384,11 @@ impl ClusterView {
 
     /// The leader goes by its heartbeats, because gossip does not notice a disk that hangs.
     pub(super) fn seen_alive(&self, id: Uuid) -> bool {
-        let alive = |entry: &RosterEntry| entry.state == MemberState::Alive;
+        let alive = |entry: &MemberEntry| entry.state == MemberState::Alive;
         if id != self.me && self.leads() {
             return self.reached(id);
         }
-        id == self.me || self.roster.borrow().members.get(&id).is_some_and(alive)
+        id == self.me || self.member_list.borrow().members.get(&id).is_some_and(alive)
     }
 
     /// Returns the shortage of disk space that keeps this node from receiving the snapshot that it needs.
@@ -441,30 +441,31 @@ impl ClusterView {
         if self.version() >= ClusterVersion::OLDEST {
             return None;
         }
-        let roster = self.roster();
-        let mut replicas = roster.members.iter().filter(|(id, entry)| entry.state.is_live() && self.is_replica(**id));
-        replicas.find_map(|(_, entry)| entry.card.outdated_warning())
+        let member_list = self.member_list();
+        let mut replicas =
+            member_list.members.iter().filter(|(id, entry)| entry.state.is_live() && self.is_replica(**id));
+        replicas.find_map(|(_, entry)| entry.metadata.outdated_warning())
     }
 
     /// Whether all replicas and all nodes that wait to join know a cluster version.
     pub(crate) fn all_know(&self, version: ClusterVersion) -> bool {
-        let roster = self.roster();
-        let knows = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.version >= version);
+        let member_list = self.member_list();
+        let knows = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.metadata.version >= version);
         self.current_and_joining_nodes().iter().all(|id| *id == self.me || knows(id))
     }
 
     /// The version to which the leader raises the cluster by itself, once all nodes know it.
     pub(crate) fn target_version(&self) -> ClusterVersion {
-        let roster = self.roster();
-        let holds = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.card.holds_version);
+        let member_list = self.member_list();
+        let holds = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.metadata.holds_version);
         let is_held = self.current_and_joining_nodes().iter().any(holds);
         if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
     }
 
     fn current_and_joining_nodes(&self) -> BTreeSet<Uuid> {
-        let roster = self.roster();
-        let is_joining = |entry: &RosterEntry| entry.state.is_live() && entry.card.cluster_id.is_none();
-        let joining = roster.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
+        let member_list = self.member_list();
+        let is_joining = |entry: &MemberEntry| entry.state.is_live() && entry.metadata.cluster_id.is_none();
+        let joining = member_list.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
         self.voters().into_iter().chain(self.learners()).chain(joining).collect()
     }
 

@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 use crate::flags::Flags;
 use crate::members::discovery::Picture;
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
-use crate::raft::{AdminRefusal, ClusterView, EngineRole, Replication};
+use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
@@ -40,7 +40,7 @@ pub(crate) struct Admin {
     pub(crate) replication: Arc<Replication>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) storage: Arc<Storage>,
-    pub(crate) roster: watch::Receiver<Arc<Roster>>,
+    pub(crate) member_list: watch::Receiver<Arc<MemberList>>,
     pub(crate) gossip: Cluster,
     pub(crate) registries: Option<watch::Receiver<Picture>>,
     /// The reason why this node has no cluster yet, for people.
@@ -78,7 +78,7 @@ pub(crate) enum AdminError {
 impl Admin {
     /// The members.
     pub(crate) fn members(&self) -> Members {
-        let roster = self.roster.borrow().clone();
+        let member_list = self.member_list.borrow().clone();
         let voters = self.view.voters();
         let learners = self.view.learners();
         let leader = self.view.leader();
@@ -91,20 +91,20 @@ impl Admin {
         let now = self.gossip.now();
         // Gossip separates clusters by name only, and two may have the same one.
         let own = self.view.cluster_id();
-        let ours = roster.members.iter().filter(|(_, entry)| !entry.card.is_of_another(own));
+        let ours = member_list.members.iter().filter(|(_, entry)| !entry.metadata.is_of_another(own));
         let members = ours.map(|(id, entry)| {
             let heard = entry.last_heard.map(|heard| now.saturating_since(heard));
             let heard = if *id == self.view.me() { Some(Duration::ZERO) } else { heard };
             Member {
                 id: *id,
-                name: entry.card.name.clone(),
-                http: entry.card.http.clone(),
+                name: entry.metadata.name.clone(),
+                http: entry.metadata.http.clone(),
                 peer: entry.peer.to_string(),
                 state: state_of(entry.state),
                 incarnation: entry.incarnation,
                 role: role(*id),
-                priority: entry.card.priority,
-                zone: entry.card.zone.clone(),
+                priority: entry.metadata.priority,
+                zone: entry.metadata.zone.clone(),
                 last_seen_ms: heard.map(milliseconds),
                 round_trip_ms: entry.round_trip.map(to_the_microsecond),
                 suspected_by: entry.suspected_by.clone(),
@@ -127,8 +127,9 @@ impl Admin {
         });
         let mut members: Vec<Member> = members.chain(forgotten).collect();
         members.sort_by_key(|member| member.id);
-        let foreign = roster.members.values().filter(|entry| entry.state.is_live() && entry.card.is_of_another(own));
-        let foreign = foreign.map(|entry| entry.card.http.clone()).collect();
+        let foreign =
+            member_list.members.values().filter(|entry| entry.state.is_live() && entry.metadata.is_of_another(own));
+        let foreign = foreign.map(|entry| entry.metadata.http.clone()).collect();
         Members { cluster_id: own, local: self.view.me(), leader, members, foreign }
     }
 
@@ -146,9 +147,9 @@ impl Admin {
     /// The leader, if this node knows one.
     pub(crate) fn leader(&self) -> Option<Leader> {
         let id = self.view.leader()?;
-        let roster = self.roster.borrow().clone();
-        let card = roster.members.get(&id).map(|entry| entry.card.clone()).unwrap_or_default();
-        Some(Leader { id, name: card.name, http: card.http, term: self.view.raft_metrics().term })
+        let member_list = self.member_list.borrow().clone();
+        let metadata = member_list.members.get(&id).map(|entry| entry.metadata.clone()).unwrap_or_default();
+        Some(Leader { id, name: metadata.name, http: metadata.http, term: self.view.raft_metrics().term })
     }
 
     /// The reason why this node knows no leader, for people.
@@ -168,7 +169,7 @@ impl Admin {
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
         let health = self.replication.health.current();
-        let roster = self.roster.borrow().clone();
+        let member_list = self.member_list.borrow().clone();
         let leader = self.view.leader();
         let matched = self.view.matched();
         let snapshots = self.replication.snapshots();
@@ -176,7 +177,7 @@ impl Admin {
         let created = settings::created(&self.view.configuration().borrow());
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
-                (raft.role == Some(EngineRole::Leader)).then_some(raft.last_log_index)
+                (raft.role == Some(RaftRole::Leader)).then_some(raft.last_log_index)
             } else {
                 matched.get(&id).copied().flatten()
             };
@@ -185,7 +186,7 @@ impl Admin {
                 name: self.view.name(id),
                 matched_index: index,
                 lag: index.map(|index| raft.last_log_index.saturating_sub(index)),
-                state: match roster.members.get(&id) {
+                state: match member_list.members.get(&id) {
                     Some(entry) => Some(state_of(entry.state)),
                     None => forgotten.contains(&id).then_some(MemberState::Failed),
                 },
@@ -201,9 +202,9 @@ impl Admin {
             cluster_version: Some(self.view.version().0),
             holds_upgrade: self.flags.hold_version && self.view.version() < ClusterVersion::NEWEST,
             role: raft.role.map(|role| match role {
-                EngineRole::Leader => Role::Leader,
-                EngineRole::Voter => Role::Voter,
-                EngineRole::Learner => Role::Learner,
+                RaftRole::Leader => Role::Leader,
+                RaftRole::Voter => Role::Voter,
+                RaftRole::Learner => Role::Learner,
             }),
             term: raft.term,
             leader,
@@ -220,7 +221,7 @@ impl Admin {
             voter_failures_tolerated: health.kv_failures_tolerated().try_into().ok(),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
             disk: self.disk(),
-            network: self.links(&roster),
+            network: self.links(&member_list),
             security: None,
             time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().keys(),
@@ -262,16 +263,16 @@ impl Admin {
     }
 
     /// The connections to other members, with the round trips that gossip measured.
-    fn links(&self, roster: &Roster) -> Vec<Link> {
+    fn links(&self, member_list: &MemberList) -> Vec<Link> {
         let reach = self.replication.peers.reach();
         let own = self.view.cluster_id();
         let replaced = self.view.replaced();
-        let others = roster.members.iter().filter(|(id, _)| **id != self.view.me());
-        let link = |(id, entry): (&Uuid, &crate::members::roster::RosterEntry)| {
+        let others = member_list.members.iter().filter(|(id, _)| **id != self.view.me());
+        let link = |(id, entry): (&Uuid, &crate::members::member_list::MemberEntry)| {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
-            let other_cluster = alive.then(|| entry.card.told_of_another(own, &replaced)).flatten();
-            let outdated = self.view.why_too_old(*id, &entry.card).filter(|_| alive);
+            let other_cluster = alive.then(|| entry.metadata.told_of_another(own, &replaced)).flatten();
+            let outdated = self.view.why_too_old(*id, &entry.metadata).filter(|_| alive);
             Link {
                 id: *id,
                 connected: reached.is_some_and(|reach| reach.connected),

@@ -72,10 +72,10 @@ impl Inspector {
     /// Whether a node is alive, but runs a release that knows no questions.
     pub(crate) fn is_too_old(&self, id: Uuid) -> bool {
         self.view
-            .roster()
+            .member_list()
             .members
             .get(&id)
-            .is_some_and(|entry| entry.state.is_live() && entry.card.version < ClusterVersion::V3_8)
+            .is_some_and(|entry| entry.state.is_live() && entry.metadata.version < ClusterVersion::V3_8)
     }
 
     /// Serves a connection of a peer, until it ends.
@@ -84,13 +84,13 @@ impl Inspector {
     }
 
     async fn ask_peer(&self, id: Uuid, question: Question) -> Result<Option<String>, String> {
-        let roster = self.view.roster();
-        let card = &roster.members.get(&id).ok_or("its address is unknown")?.card;
+        let member_list = self.view.member_list();
+        let metadata = &member_list.members.get(&id).ok_or("its address is unknown")?.metadata;
         // A connection would admit the node, which only the leader may do.
-        if card.cluster_id.is_none() {
+        if metadata.cluster_id.is_none() {
             return Err("it is in no cluster yet".to_owned());
         }
-        if card.version < ClusterVersion::V3_8 {
+        if metadata.version < ClusterVersion::V3_8 {
             return Err("it runs a release before 3.8".to_owned());
         }
         self.calls.send(id, question).await.map_err(|error| match error {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::members::context::Context;
-use crate::members::roster::{Card, Phase};
+use crate::members::member_list::{NodeMetadata, Phase};
 use crate::model::{Author, ClusterVersion};
 use crate::raft::Replication;
 use crate::raft::health::Blocker;
@@ -42,7 +42,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Lifecycle {
     context: Context,
-    pub(crate) card: watch::Sender<Card>,
+    pub(crate) metadata: watch::Sender<NodeMetadata>,
     replication: Arc<Replication>,
     keyspace: Arc<Keyspace>,
     storage: Arc<Storage>,
@@ -53,16 +53,16 @@ pub struct Lifecycle {
 impl Lifecycle {
     pub(crate) fn new(
         context: Context,
-        card: watch::Sender<Card>,
+        metadata: watch::Sender<NodeMetadata>,
         replication: Arc<Replication>,
         keyspace: Arc<Keyspace>,
         storage: Arc<Storage>,
     ) -> Self {
-        let takeover = match card.borrow().phase {
+        let takeover = match metadata.borrow().phase {
             Phase::Joining => Check::failed("this node is new, and has not yet heard from the other members"),
             Phase::Serving | Phase::Leaving => Check::passed("this node has returned with its disk"),
         };
-        Self { context, card, replication, keyspace, storage, takeover: Mutex::new(takeover) }
+        Self { context, metadata, replication, keyspace, storage, takeover: Mutex::new(takeover) }
     }
 
     /// The check of `/readyz` for a new node.
@@ -154,8 +154,8 @@ impl Lifecycle {
 
     /// A leaving node keeps that phase.
     fn enter(&self, phase: Phase) {
-        if self.card.borrow().phase != Phase::Leaving {
-            self.card.send_modify(|card| card.phase = phase);
+        if self.metadata.borrow().phase != Phase::Leaving {
+            self.metadata.send_modify(|metadata| metadata.phase = phase);
         }
     }
 

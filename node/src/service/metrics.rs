@@ -6,7 +6,7 @@ use muster_common::metrics::Page;
 
 use super::admin::Admin;
 use crate::members::gossip;
-use crate::raft::EngineRole;
+use crate::raft::RaftRole;
 use crate::storage::StorageStatus;
 
 impl Admin {
@@ -21,7 +21,7 @@ impl Admin {
 
     fn collect_replication(&self, into: &mut Page) {
         let raft = self.view.raft_metrics();
-        let leads = raft.role == Some(EngineRole::Leader);
+        let leads = raft.role == Some(RaftRole::Leader);
         into.gauge("muster_raft_term", "The term.", raft.term);
         into.gauge("muster_raft_leader", "Whether this node leads.", u32::from(leads));
         let has_leader = u32::from(self.view.leader().is_some());
@@ -114,8 +114,8 @@ impl Admin {
     }
 
     async fn collect_gossip(&self, into: &mut Page) {
-        let roster = self.roster.borrow().clone();
-        let count = |state| roster.members.values().filter(|entry| entry.state == state).count();
+        let member_list = self.member_list.borrow().clone();
+        let count = |state| member_list.members.values().filter(|entry| entry.state == state).count();
         into.gauges(
             "muster_members",
             "Members as gossip sees them; a voter that it knows no more has failed.",

@@ -122,9 +122,9 @@ impl Admin {
         registries.or_else(|| {
             let own = self.view.cluster_id();
             let replaced = self.view.replaced();
-            let roster = self.roster.borrow();
-            let mut alive = roster.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
-            alive.find_map(|entry| entry.card.told_of_another(own, &replaced))
+            let member_list = self.member_list.borrow();
+            let mut alive = member_list.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
+            alive.find_map(|entry| entry.metadata.told_of_another(own, &replaced))
         })
     }
 }

@@ -90,7 +90,7 @@ pub enum StartError {
         "the old data in {dir} cannot be set aside ({cause}); {}, then start the node again",
         IoCause::of(.cause)
     )]
-    SetAside {
+    Quarantine {
         /// The data dir.
         dir: PathBuf,
         /// The system's error.

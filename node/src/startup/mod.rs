@@ -34,8 +34,8 @@ use crate::api::http::server::{self, Bound};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
+use crate::members::quarantine;
 use crate::members::restored::Restored;
-use crate::members::set_aside;
 use crate::memory;
 use crate::peers::port;
 use crate::startup::parts::{Data, End, Parts};
@@ -67,8 +67,8 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
     if Restored::is_unfinished(&flags.data_dir) {
         return Err(StartError::Restoring(flags.data_dir));
     }
-    if set_aside::is_unfinished(&flags.data_dir) {
-        set_aside(&flags, set_aside::finish)?;
+    if quarantine::is_unfinished(&flags.data_dir) {
+        quarantine(&flags, quarantine::finish)?;
     }
     if recovery::is_unfinished(&flags.data_dir) {
         recovery::finish_before_start(&flags.data_dir)?;
@@ -77,7 +77,7 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
         let identity = Identity::open(&flags.data_dir, false)?;
         if flags.leave_on_stop && identity.has_left() {
             info!("this node has left its cluster, so it joins again as a new node");
-            set_aside(&flags, set_aside::set_aside)?;
+            quarantine(&flags, quarantine::quarantine)?;
         }
         if identity.is_isolated() {
             info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
@@ -96,7 +96,7 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
             End::Left => {}
             // The next run moves the data into place.
             End::Restored => {}
-            End::RolledBack => set_aside(&flags, set_aside::set_aside)?,
+            End::RolledBack => quarantine(&flags, quarantine::quarantine)?,
             End::Reopen => info!("the disk has space again: the node opens its data dir again"),
         }
     }
@@ -140,10 +140,10 @@ fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
 }
 
 /// Sets the data of a rolled-back node aside, or finishes that after a crash.
-fn set_aside(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
+fn quarantine(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
     let _lock = storage::lock(dir)?;
-    how(dir).map_err(|cause| StartError::SetAside { dir: dir.clone(), cause })
+    how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
 }
 
 async fn serve(flags: &Flags) -> Result<End, StartError> {

@@ -18,8 +18,8 @@ use crate::members::context::Context;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::{Gossip, STAMP_FILE};
 use crate::members::identity::Identity;
+use crate::members::member_list::NodeMetadata;
 use crate::members::restored::Restored;
-use crate::members::roster::Card;
 use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
@@ -169,15 +169,16 @@ impl Parts {
         let identity = Arc::new(Mutex::new(identity));
         let context = Context { flags: Arc::new(flags.clone()), identity, discovery, secret, restored };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
-        let why_refused = |metadata: &[u8]| Card::decode(metadata)?.outdated_warning();
+        let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.outdated_warning();
         let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id(), why_refused);
         let members = gossip.members.clone();
         let replication =
             Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
-        let card = gossip.own.clone();
-        let lifecycle = Lifecycle::new(context.clone(), card, replication.clone(), keyspace.clone(), storage.clone());
+        let metadata = gossip.own.clone();
+        let lifecycle =
+            Lifecycle::new(context.clone(), metadata, replication.clone(), keyspace.clone(), storage.clone());
         let lifecycle = Arc::new(lifecycle);
         let (waits_for, waiting) = watch::channel(None);
         let inspector = Arc::new(Inspector::new(&replication));
@@ -190,7 +191,7 @@ impl Parts {
             view: replication.view.clone(),
             replication: replication.clone(),
             storage: storage.clone(),
-            roster: gossip.members.clone(),
+            member_list: gossip.members.clone(),
             gossip: gossip.cluster.clone(),
             registries: context.discovery.as_ref().map(Discovery::picture),
             waits_for: waiting,

@@ -57,16 +57,16 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(OpenError::io("read", &path, error)),
     };
-    let damaged = |error: serde_json::Error| {
-        OpenError::damaged(&path, 0, &format!("it is not what this program writes: {error}"))
+    let corrupt = |error: serde_json::Error| {
+        OpenError::corrupt(&path, 0, &format!("it is not what this program writes: {error}"))
     };
     // The version first, since a newer release may have changed the rest.
-    let (object, vouched) = json_file::parse(&bytes).map_err(damaged)?;
-    let version = Version::deserialize(&object).map_err(damaged)?;
+    let (object, vouched) = json_file::parse(&bytes).map_err(corrupt)?;
+    let version = Version::deserialize(&object).map_err(corrupt)?;
     if version.format > NEWEST_FORMAT {
         return Err(OpenError::newer(&path, version.format));
     }
-    let format: FormatFile = serde_json::from_value(object).map_err(damaged)?;
+    let format: FormatFile = serde_json::from_value(object).map_err(corrupt)?;
     if !vouched
         && format.format >= FORMAT
         && let Err(why) = write_format(dir, format.format, format.cluster_id)

@@ -119,7 +119,7 @@ pub enum OpenError {
     OtherCluster(String),
     /// A file is damaged. Nothing was repaired.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The system refused. The data is not affected.
     #[error("{0}")]
     Io(String),
@@ -172,8 +172,8 @@ impl OpenError {
         ))
     }
 
-    fn damaged(path: &Path, offset: u64, what: &str) -> Self {
-        Self::Damaged(format!(
+    fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
+        Self::Corrupt(format!(
             "{}: damaged at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
             path.display()
         ))
@@ -191,7 +191,7 @@ impl Storage {
             for part in ["log", "state"] {
                 let path = dir.join(part);
                 if exists(&path)? {
-                    return Err(OpenError::damaged(
+                    return Err(OpenError::corrupt(
                         &dir.join(FORMAT_FILE),
                         0,
                         &format!("it is missing, but {part}/ is there"),
@@ -208,7 +208,7 @@ impl Storage {
         // Acknowledged entries and the vote are in the log, however much the state has applied.
         let control = dir.join("log").join("control");
         if cluster_id.is_some() && !exists(&control)? {
-            return Err(OpenError::damaged(&control, 0, "it is missing, although the data is part of a cluster"));
+            return Err(OpenError::corrupt(&control, 0, "it is missing, although the data is part of a cluster"));
         }
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
         let log = Log::open(&dir.join("log"), &log_options)?;
@@ -269,7 +269,7 @@ impl Storage {
         for name in ["member.json", "log/control"] {
             let path = self.dir.join(RING).join(name);
             if !exists(&path)? {
-                return Err(OpenError::damaged(&path, 0, "it is missing, although this node had data of the ring"));
+                return Err(OpenError::corrupt(&path, 0, "it is missing, although this node had data of the ring"));
             }
         }
         Ok(())
@@ -343,7 +343,7 @@ impl Storage {
     ///
     /// # Errors
     /// When the system refuses.
-    pub(crate) fn set_ring_aside(&self) -> Result<PathBuf, StateError> {
+    pub(crate) fn quarantine_ring(&self) -> Result<PathBuf, StateError> {
         let aside = self.dir.join(format!("set-aside-{RING}-{}", muster_cluster::world::uuid()));
         std::fs::rename(self.dir.join(RING), &aside).map_err(|error| StateError(error.to_string()))?;
         Ok(aside)
@@ -507,5 +507,5 @@ fn check_state_reaches_log(dir: &Path, log: &Log, state: &State) -> Result<(), O
     }
     let number = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
     let what = format!("it holds the log up to {}, but the log begins behind {}", number(applied), number(purged));
-    Err(OpenError::damaged(&dir.join("state"), 0, &what))
+    Err(OpenError::corrupt(&dir.join("state"), 0, &what))
 }

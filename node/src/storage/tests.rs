@@ -60,9 +60,9 @@ fn a_newer_format_and_a_damaged_format_are_refused() {
     std::fs::write(dir.path().join("format"), r#"{"format":99,"cluster_id":{"of":"another shape"}}"#).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Newer(_)));
     std::fs::write(dir.path().join("format"), "nonsense").unwrap();
-    assert!(matches!(refusal(dir.path()), OpenError::Damaged(_)));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(_)));
     std::fs::remove_file(dir.path().join("format")).unwrap();
-    assert!(matches!(refusal(dir.path()), OpenError::Damaged(line) if line.contains("missing")));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("missing")));
 }
 
 /// Purges an entry from the log that the state has not applied.
@@ -79,7 +79,7 @@ fn purge_unapplied(dir: &Path) {
 fn a_state_behind_the_purged_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     purge_unapplied(dir.path());
-    assert!(matches!(refusal(dir.path()), OpenError::Damaged(line) if line.contains("begins behind entry 0")));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("begins behind entry 0")));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn damaged_engine_files_cause_no_panic() {
         let before = std::fs::read(&path).unwrap();
         std::fs::write(&path, content).unwrap();
         assert!(
-            matches!(refusal(dir.path()), OpenError::Damaged(_) | OpenError::Newer(_) | OpenError::Io(_)),
+            matches!(refusal(dir.path()), OpenError::Corrupt(_) | OpenError::Newer(_) | OpenError::Io(_)),
             "{file}"
         );
         std::fs::write(&path, before).unwrap();

@@ -16,13 +16,13 @@ pub(crate) fn cores() -> usize {
 }
 
 /// Puts the data of all servers into this folder, which must be on a disk.
-pub(crate) fn keep_data_in(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    if matches!(file_system(folder).as_str(), "tmpfs" | "ramfs") {
-        let why = format!("{} is in memory, where a sync costs nothing: set TMPDIR", folder.display());
+pub(crate) fn keep_data_in(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    if matches!(file_system(directory).as_str(), "tmpfs" | "ramfs") {
+        let why = format!("{} is in memory, where a sync costs nothing: set TMPDIR", directory.display());
         return Err(io::Error::other(why));
     }
-    tempfile::env::override_temp_dir(folder).expect("the folder is set only once");
+    tempfile::env::override_temp_dir(directory).expect("the folder is set only once");
     Ok(())
 }
 
@@ -95,14 +95,14 @@ fn read_proc(file: &str) -> String {
 }
 
 /// The type of the file system with the longest mount point above a folder.
-fn file_system(folder: &Path) -> String {
-    let folder = folder.canonicalize().expect("the folder exists");
+fn file_system(directory: &Path) -> String {
+    let directory = directory.canonicalize().expect("the folder exists");
     let mounts = read_proc("mounts");
     let points = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ').skip(1);
         Some((words.next()?, words.next()?))
     });
-    let nearest = points.filter(|(point, _)| folder.starts_with(point)).max_by_key(|(point, _)| point.len());
+    let nearest = points.filter(|(point, _)| directory.starts_with(point)).max_by_key(|(point, _)| point.len());
     nearest.map_or("disk", |(_, kind)| kind).to_owned()
 }
 

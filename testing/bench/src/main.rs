@@ -80,8 +80,8 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
         Command::Page(options) => {
             let page = root().join("docs/benchmarks");
             let names = report::section_names(&fs::read_to_string(page.join(report::FILE))?);
-            let folder = if options.quick { target().join("bench") } else { page };
-            run(&catalog::select(&names)?, &options, &folder)?;
+            let directory = if options.quick { target().join("bench") } else { page };
+            run(&catalog::select(&names)?, &options, &directory)?;
         }
         Command::Agent(flags) => agent::run(flags)?,
         Command::Member { seed } => gossip::scale::process::run_member(seed),
@@ -89,7 +89,7 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn run(benchmarks: &[&Benchmark], options: &Options, default_folder: &Path) -> Result<(), Box<dyn Error>> {
+fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -> Result<(), Box<dyn Error>> {
     if env::var_os("MUSTER_BIN_DIR").is_none() && benchmarks.iter().any(|benchmark| benchmark.starts_nodes()) {
         return restart_with_dist_binaries();
     }
@@ -97,7 +97,7 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_folder: &Path) -> R
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
 
-    let folder = options.out.as_deref().unwrap_or(default_folder);
+    let directory = options.out.as_deref().unwrap_or(default_directory);
     let machine = machine::describe();
     for benchmark in benchmarks {
         let began = Instant::now();
@@ -112,9 +112,9 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_folder: &Path) -> R
             section.note("**These figures mean little: they come from `--quick` or from a debug build.**");
         }
         println!("{}", section.text());
-        section.write(benchmark.name, folder)?;
+        section.write(benchmark.name, directory)?;
     }
-    eprintln!("written to {}", folder.join(report::FILE).display());
+    eprintln!("written to {}", directory.join(report::FILE).display());
     Ok(())
 }
 

@@ -64,12 +64,12 @@ impl Section {
     }
 
     /// Writes the charts and replaces the section in the report.
-    pub(crate) fn write(&self, name: &str, folder: &Path) -> io::Result<()> {
-        fs::create_dir_all(folder)?;
+    pub(crate) fn write(&self, name: &str, directory: &Path) -> io::Result<()> {
+        fs::create_dir_all(directory)?;
         for chart in &self.charts {
-            fs::write(folder.join(chart.file), chart.draw())?;
+            fs::write(directory.join(chart.file), chart.draw())?;
         }
-        let file = folder.join(FILE);
+        let file = directory.join(FILE);
         let old = if file.exists() { fs::read_to_string(&file)? } else { "# Benchmark results\n".to_owned() };
         fs::write(file, replace_section(&old, name, &self.text))
     }

@@ -79,8 +79,8 @@ impl Clock {
     /// # Errors
     /// When the library is not installed.
     pub fn library() -> Result<PathBuf, String> {
-        let folders = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten();
-        let mut found = folders.map(|folder| folder.path().join(LIBRARY)).filter(|path| path.is_file());
+        let directories = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+        let mut found = directories.map(|directory| directory.path().join(LIBRARY)).filter(|path| path.is_file());
         found.next().ok_or_else(|| "libfaketime is not installed (Debian package: faketime)".to_owned())
     }
 

@@ -169,12 +169,12 @@ impl Cluster {
         let here = [format!("{}:0", self.ip), peer.to_string(), at.to_string()];
         let here = ["--http", "--peer", "--advertise"].iter().zip(here).flat_map(|(flag, at)| [flag.to_string(), at]);
         let args = here.chain(self.args.clone()).chain(more.iter().map(ToString::to_string));
-        self.nodes.push(Node::new(&name, &self.folder(&name), args));
+        self.nodes.push(Node::new(&name, &self.directory(&name), args));
         tap
     }
 
     /// A path in the cluster's folder, for other data of a test.
-    pub fn folder(&self, name: &str) -> PathBuf {
+    pub fn directory(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 

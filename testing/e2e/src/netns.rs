@@ -114,7 +114,7 @@ impl Net {
         let [a, b, c] = self.subnet;
         let mut cluster = Plan::new(0).expect(self.machines).without_registry().lay();
         let registry_at = SocketAddr::from(([a, b, c, 1], 8080));
-        cluster.registry = RegistryServer::new(&cluster.folder("registry"), registry_at, &[]);
+        cluster.registry = RegistryServer::new(&cluster.directory("registry"), registry_at, &[]);
         cluster.registry.start().await;
         for machine in 0..self.machines {
             let name = format!("n{}", machine + 1);
@@ -122,7 +122,7 @@ impl Net {
             let args = ["-ra", &cluster.registry.url(), "--bootstrap-expect", &expect];
             let args = args.iter().chain(flags).map(|&flag| flag.to_owned());
             let host = IpAddr::V4(self.address(machine));
-            let node = Node::new(&name, &cluster.folder(&name), args).on(self.namespace(machine), host);
+            let node = Node::new(&name, &cluster.directory(&name), args).on(self.namespace(machine), host);
             cluster.nodes.push(node);
         }
         cluster.start_all().await;

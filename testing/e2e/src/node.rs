@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::http::Http;
 use crate::process::Process;
-use crate::{binaries, folder, until};
+use crate::{binaries, directory, until};
 
 /// 10 s for an orderly stop, which takes a fraction of a second unless the machine is overloaded.
 pub const STOP_WITHIN: Duration = Duration::from_secs(10);
@@ -163,6 +163,6 @@ impl Node {
     /// When the node runs.
     pub fn wipe(&mut self) {
         assert!(!self.is_running(), "stop {} first", self.name);
-        folder::remove(&self.dir).expect("remove a node's data");
+        directory::remove(&self.dir).expect("remove a node's data");
     }
 }

@@ -150,7 +150,7 @@ async fn a_killed_registry_remembers_all_nodes() {
     assert_eq!(before.nodes.len(), 3);
     let clusters: Clusters = cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
     let ids = |nodes: &Nodes| nodes.nodes.iter().map(|node| node.id).collect::<Vec<_>>();
-    let file = cluster.folder("registry").join("nodes");
+    let file = cluster.directory("registry").join("nodes");
     eventually("the registry has written its list of nodes", Duration::from_secs(10), async || {
         let saved = std::fs::read_to_string(&file).unwrap_or_default();
         ids(&before).iter().all(|id| saved.contains(&id.to_string())).then_some(())
@@ -362,7 +362,7 @@ async fn a_founder_with_two_networks_is_found() {
     let join = format!("{}:8051", net.address(0));
     for (machine, args) in [vec![], vec!["--join".to_owned(), join]].into_iter().enumerate() {
         let name = format!("n{}", machine + 1);
-        let node = Node::new(&name, &cluster.folder(&name), args);
+        let node = Node::new(&name, &cluster.directory(&name), args);
         cluster.nodes.push(node.on(net.namespace(machine), net.address(machine).into()));
     }
     cluster.nodes[0].start().await;
@@ -376,9 +376,9 @@ struct Names(PathBuf);
 
 impl Names {
     fn on(namespace: &str) -> Self {
-        let folder = Path::new("/etc/netns").join(namespace);
-        std::fs::create_dir_all(&folder).unwrap();
-        Self(folder)
+        let directory = Path::new("/etc/netns").join(namespace);
+        std::fs::create_dir_all(&directory).unwrap();
+        Self(directory)
     }
 
     /// Writes the file in place, because the machine's processes have this very file mounted.
@@ -425,7 +425,7 @@ async fn a_founder_on_the_registrys_machine_is_found() {
     let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = Plan::new(0).without_registry().lay();
     let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8080));
-    cluster.registry = RegistryServer::new(&cluster.folder("registry"), everywhere, &[]);
+    cluster.registry = RegistryServer::new(&cluster.directory("registry"), everywhere, &[]);
     cluster.registry.process = cluster.registry.process.in_netns(net.namespace(0));
     cluster.registry.start().await;
     for machine in 0..3 {
@@ -433,7 +433,7 @@ async fn a_founder_on_the_registrys_machine_is_found() {
         let at = net.address(machine);
         let registry = if machine == 0 { "localhost".to_owned() } else { net.address(0).to_string() };
         let args = ["-ra".to_owned(), format!("http://{registry}:8080")];
-        let node = Node::new(&name, &cluster.folder(&name), args).on(net.namespace(machine), at.into());
+        let node = Node::new(&name, &cluster.directory(&name), args).on(net.namespace(machine), at.into());
         cluster.nodes.push(node);
     }
     cluster.nodes[0].start().await;

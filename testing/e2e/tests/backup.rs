@@ -57,7 +57,7 @@ async fn fill(client: &Client) {
 async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.endpoint(0);
-    let dir = cluster.folder("backups");
+    let dir = cluster.directory("backups");
     fs::create_dir_all(&dir).unwrap();
     fill(&connect(&url).await.unwrap()).await;
     cluster.client().set_config("history_keep", "3h").await.unwrap();
@@ -87,12 +87,12 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let data = cluster.nodes[0].dir().display().to_string();
     assert!(muster(&["restore", file, "--data-dir", &data]).await.exits(1).err.contains("it is not empty"));
     let mut bytes = fs::read(file).unwrap();
-    let damaged = dir.join("damaged").display().to_string();
+    let corrupt = dir.join("damaged").display().to_string();
     bytes[100_000] ^= 1;
     for content in [&bytes[..], &bytes[..5_000]] {
-        fs::write(&damaged, content).unwrap();
+        fs::write(&corrupt, content).unwrap();
         assert!(
-            muster(&["restore", &damaged, "--data-dir", &format!("{data}-new")])
+            muster(&["restore", &corrupt, "--data-dir", &format!("{data}-new")])
                 .await
                 .exits(1)
                 .err
@@ -136,7 +136,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
     let etcd = Etcd::single().await;
     let mut cluster = Plan::new(1).without_registry().lay();
     let url = etcd.endpoint();
-    let file = cluster.folder("etcd.db").display().to_string();
+    let file = cluster.directory("etcd.db").display().to_string();
     let source = connect(&url).await.unwrap();
     fill(&source).await;
     let expected = everything(&source, 0).await;
@@ -188,7 +188,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
 
     etcd.members[0].spawn();
     etcd.targets().await;
-    let file = cluster.folder("etcd.db").display().to_string();
+    let file = cluster.directory("etcd.db").display().to_string();
     etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
     muster(&["restore", &file, "--data-dir", &new]).await.exits(0);
     // An earlier release may have put its data beside etcd's. Such a node still starts.
@@ -398,7 +398,7 @@ async fn a_backup_fails_while_a_slot_has_no_majority() {
     for node in [3, 4] {
         cluster.nodes[node].stop().await;
     }
-    let file = cluster.folder("backup");
+    let file = cluster.directory("backup");
     let backup = ["-e", &cluster.endpoint(0), "--timeout", "3s", "backup", file.to_str().unwrap(), "--without-ring"];
     let refused = muster(&backup[..6]).await.exits(5).err;
     assert!(refused.contains("too few live owners") && !file.exists(), "{refused}");
@@ -412,7 +412,7 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
     cluster.client().put("k", "v").await.unwrap();
     cluster.client().ring().put("k", "v").await.unwrap();
     cluster.same_everywhere("k").await;
-    let dir = cluster.folder("backups");
+    let dir = cluster.directory("backups");
     fs::create_dir(&dir).unwrap();
     let url = cluster.endpoint(0);
     let back_up = async |url: &str, flags: &[&str]| {
@@ -435,7 +435,7 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
     assert!(fs::exists(full["file"].as_str().unwrap()).unwrap());
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
 
-    let snapshot = cluster.folder("snapshot").display().to_string();
+    let snapshot = cluster.directory("snapshot").display().to_string();
     etcdctl(&url, &["snapshot", "save", &snapshot]).await.exits(0);
     assert_eq!(muster(&["verify", &snapshot, "-o", "json"]).await.exits(0).json()["stale"], true);
     let mut restored = Plan::new(1).without_registry().lay();

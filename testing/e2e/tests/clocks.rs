@@ -29,8 +29,8 @@ async fn a_simulated_clock_changes_no_timers() {
         tokio::task::spawn_blocking(by_a_wrong_clock).await.unwrap();
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let clock = Clock::new(&folder.path().join("clock")).expect("this test needs faketime");
+    let directory = tempfile::tempdir().unwrap();
+    let clock = Clock::new(&directory.path().join("clock")).expect("this test needs faketime");
     let args = ["--exact", "a_simulated_clock_changes_no_timers", "--nocapture"];
     let process = Process::new("child", std::env::current_exe().unwrap(), args.map(str::to_owned));
     let mut process = clock.given_to(process.with_env(CHILD, "1"));
@@ -107,7 +107,7 @@ fn runtime() -> tokio::runtime::Runtime {
 /// Lays out three nodes. The last node runs with the returned clock.
 fn with_one_clock(plan: Plan) -> (Cluster, Clock) {
     let mut cluster = plan.lay();
-    let clock = Clock::new(&cluster.folder("clock")).expect("this test needs faketime");
+    let clock = Clock::new(&cluster.directory("clock")).expect("this test needs faketime");
     let mut node = cluster.nodes.pop().unwrap();
     node.process = clock.given_to(node.process);
     cluster.nodes.push(node);
@@ -143,7 +143,7 @@ async fn wait_for_offset(cluster: &Cluster, node: usize, seconds: f64) {
 async fn no_node_takes_a_ttl_while_no_majority_of_the_clocks_agrees() {
     let (mut cluster, clock) = with_sessions().await;
     cluster.nodes[1].kill();
-    let other_clock = Clock::new(&cluster.folder("other-clock")).expect("this test needs faketime");
+    let other_clock = Clock::new(&cluster.directory("other-clock")).expect("this test needs faketime");
     other_clock.set(Shift::Behind(TWO_HOURS));
     let mut node = cluster.nodes.remove(1);
     node.process = other_clock.given_to(node.process);
@@ -181,7 +181,7 @@ async fn assert_sessions_are_safe(cluster: &Cluster, offset: &str) {
         }
         let export = muster(&["export", "--ring", "-e", &node.endpoint()]).await.exits(0);
         assert!(export.err.contains("exported 21 keys"), "{}", export.err);
-        let file = cluster.folder("backup").display().to_string();
+        let file = cluster.directory("backup").display().to_string();
         let backup = muster(&["backup", &file, "-o", "json", "-e", &node.endpoint()]).await.exits(0).json();
         assert_eq!(backup["ring_keys"], 21);
         assert!(backup["made"].as_u64().unwrap().abs_diff(kernel(ClockId::Realtime).as_secs()) < 60, "{backup}");
@@ -244,9 +244,9 @@ async fn an_import_does_not_depend_on_the_clock_of_its_machine() {
     let url = cluster.endpoint(0);
     cluster.http.put(cluster.nodes[0].url("/d/k?ttl=30m"), "v").ok().await;
     let export = muster(&["export", "--ring", "-e", &url]).await.exits(0).out;
-    let file = cluster.folder("export");
+    let file = cluster.directory("export");
     std::fs::write(&file, export).unwrap();
-    let clock = Clock::new(&cluster.folder("clock")).expect("this test needs faketime");
+    let clock = Clock::new(&cluster.directory("clock")).expect("this test needs faketime");
     clock.set(Shift::Ahead(TWO_HOURS));
     cluster.http.delete(cluster.nodes[0].url("/d/k")).ok().await;
     let args = ["import", file.to_str().unwrap(), "-e", &url].map(str::to_owned);

@@ -111,20 +111,20 @@ async fn commands_run_for_each_change_and_under_a_lock() {
     assert!(said.err.contains(&format!("--from {delete}")), "{}", said.err);
 
     // `mkdir` fails if another holder is running.
-    let folder = cluster.folder("held").display().to_string();
-    let script = format!("mkdir {folder} && sleep 0.2 && rmdir {folder} && echo $MUSTER_LOCK_TOKEN");
+    let directory = cluster.directory("held").display().to_string();
+    let script = format!("mkdir {directory} && sleep 0.2 && rmdir {directory} && echo $MUSTER_LOCK_TOKEN");
     let holder = async || run(&["lock", "backup"], &script).await.exits(0).out;
     let (first, second, third) = tokio::join!(holder(), holder(), holder());
     assert!(first != second && second != third && first != third);
     run(&["lock", "backup"], "exit 42").await.exits(42);
 
     let take_away = async {
-        eventually("the command runs", SOON, async || cluster.folder("held").exists().then_some(())).await;
+        eventually("the command runs", SOON, async || cluster.directory("held").exists().then_some(())).await;
         let holder = client.holder("backup").await.unwrap().unwrap();
         run(&["lock", "backup", "--wait", "0s"], "true").await.exits(4);
         client.revoke(holder.lease).await.unwrap();
     };
-    let script = format!("mkdir {folder}; sleep 50; echo finished");
+    let script = format!("mkdir {directory}; sleep 50; echo finished");
     let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), take_away);
     assert!(said.out.is_empty() && said.exits(1).err.contains("was lost"));
 }
@@ -147,7 +147,7 @@ async fn a_signal_ends_a_command_and_its_children() {
     // The first command leaves a child that holds its input open and reads nothing. Only the second command ends it.
     client.put("job", vec![0; 500_000]).await.unwrap();
     let second = client.put("job", "").await.unwrap().revision;
-    let pid = cluster.folder("pid").display().to_string();
+    let pid = cluster.directory("pid").display().to_string();
     let leave_child = format!("exec 3<&0; sleep 50 <&3 >&- 2>&- & echo $! >{pid}; exit");
     let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ {leave_child}; }}; kill $(cat {pid}) || exit 9");
     let said = run(&["watch", "job", "--from", "1"], &format!("{idle}; {}", script("TERM"))).await.exits(143);

@@ -405,13 +405,13 @@ async fn values_that_cannot_be_synced_stop_the_node() {
     a_failed_sync_stops_the_node("values").await;
 }
 
-async fn a_failed_sync_stops_the_node(folder: &'static str) {
+async fn a_failed_sync_stops_the_node(directory: &'static str) {
     let (disk, mut cluster) = alone().await;
     let long = "x".repeat(100_000);
     for n in 0..12 {
         assert_eq!(put(&cluster, &format!("long/{n}"), &long).await, 201);
     }
-    disk.trouble(|trouble| trouble.sync_fails_once = Some(folder));
+    disk.trouble(|trouble| trouble.sync_fails_once = Some(directory));
     put(&cluster, "last", &long).await;
     // The engine writes its memory to a table when it is idle, and also under load.
     let ended = until(2 * SOON, async || {

@@ -54,7 +54,7 @@ async fn a_backup_takes_few_round_trips() {
     let put = async || cluster.client().ring().put("k", "v").await.ok();
     eventually("the ring takes a write", SOON, put).await;
     let began = Instant::now();
-    let file = cluster.folder("backup").display().to_string();
+    let file = cluster.directory("backup").display().to_string();
     assert_eq!(
         muster(&["-e", &cluster.endpoint(0), "backup", &file, "-o", "json"]).await.exits(0).json()["ring_keys"],
         1

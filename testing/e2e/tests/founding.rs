@@ -259,7 +259,7 @@ async fn a_waiting_node_founds_no_cluster_for_a_wiped_registry() {
 async fn of_two_registries_the_first_is_enough_to_found() {
     let mut cluster = Plan::new(0).without_registry().lay();
     let other_at = SocketAddr::from((cluster.ip, 8081));
-    let mut other = RegistryServer::new(&cluster.folder("registry2"), other_at, &[]);
+    let mut other = RegistryServer::new(&cluster.directory("registry2"), other_at, &[]);
     // The order of the flags must not matter.
     let both = ["-ra".to_owned(), other.url(), "-ra".to_owned(), cluster.registry.url()];
     let both: Vec<&str> = both.iter().map(String::as_str).collect();
@@ -306,7 +306,7 @@ fn add_named(cluster: &mut Cluster, more: &[&str]) -> usize {
     let own = peer(number);
     let args = [&["--http", &http, "--peer", &own, "--join", &join], more].concat();
     let name = format!("n{}", number + 1);
-    let node = Node::new(&name, &cluster.folder(&name), args.into_iter().map(str::to_owned));
+    let node = Node::new(&name, &cluster.directory(&name), args.into_iter().map(str::to_owned));
     cluster.nodes.push(node);
     number
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_e2e::cluster::{SOON, own_loopback};
-use muster_e2e::folder::copy;
+use muster_e2e::directory::copy;
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use serde_json::json;
 use uuid::Uuid;
@@ -216,7 +216,7 @@ async fn nodes_move_lose_disks_and_roll_back_under_load() {
     load.more_acks(20, SOON).await;
 
     // Take a consistent copy for later.
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     cluster.nodes[old].process.pause();
     copy(cluster.nodes[old].dir(), &backup).unwrap();
     cluster.nodes[old].process.resume();

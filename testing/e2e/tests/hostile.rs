@@ -88,7 +88,7 @@ async fn ten_thousand_idle_connections_do_no_harm() {
 }
 
 fn registry_beside(cluster: &Cluster) -> RegistryServer {
-    RegistryServer::new(&cluster.folder("registry"), SocketAddr::from((cluster.ip, 0)), &[])
+    RegistryServer::new(&cluster.directory("registry"), SocketAddr::from((cluster.ip, 0)), &[])
 }
 
 fn address(registry: &RegistryServer) -> SocketAddr {
@@ -269,7 +269,7 @@ async fn are_refused(sockets: &[TcpStream], expected: usize) {
 async fn a_node_keeps_working_when_open_files_run_out() {
     let cluster = &mut Plan::new(1).without_registry().lay();
     // A shell with a limit of 160 open files, which the node inherits.
-    let script = cluster.folder("with-few-files");
+    let script = cluster.directory("with-few-files");
     let node = binaries::program("muster-node");
     std::fs::write(&script, format!("#!/bin/sh\nulimit -n 160\nexec {} \"$@\"\n", node.display())).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();

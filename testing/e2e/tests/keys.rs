@@ -42,10 +42,10 @@ async fn cluster(lines: &[&str]) -> (Cluster, PathBuf, Vec<Tap>) {
     cluster.registry.start().await;
     let mut taps = Vec::new();
     for number in 1..=3 {
-        let file = write(&cluster.folder(&format!("keys-{number}")), lines);
+        let file = write(&cluster.directory(&format!("keys-{number}")), lines);
         taps.push(cluster.add_behind_tap(Duration::ZERO, &["--keys-file", file.to_str().unwrap()]).await);
     }
-    let mine = write(&cluster.folder("keys-mine"), lines);
+    let mine = write(&cluster.directory("keys-mine"), lines);
     cluster.start_all().await;
     let members = cluster.nodes[0].members(&cluster.http).await.unwrap().members;
     let tapped = |peer: &str| peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip() != IpAddr::V4(cluster.ip));
@@ -113,7 +113,7 @@ async fn an_outsider_without_the_key_learns_nothing() {
     assert_eq!(probe(&cluster, &[0; 200]), b"");
 
     let peer = cluster.nodes[0].peer().to_string();
-    let other = write(&cluster.folder("keys-other"), &[&new_key().await]);
+    let other = write(&cluster.directory("keys-other"), &[&new_key().await]);
     let without = cluster.add(&["--join", &peer]);
     let wrong = cluster.add(&["--join", &peer, "--keys-file", other.to_str().unwrap()]);
     for outsider in [without, wrong] {
@@ -218,7 +218,7 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     let mut file = mine;
     // Each key change closes all connections between the members, while writes are in flight.
     for round in 0..CHANGES {
-        let fresh = write(&cluster.folder(&format!("keys-new-{round}")), &[&new_key().await]);
+        let fresh = write(&cluster.directory(&format!("keys-new-{round}")), &[&new_key().await]);
         let added = keys(&cluster, &file, &["add", fresh.to_str().unwrap()]).await;
         assert!(added.iter().all(|(_, ring)| ring.len() == 2), "{added:?}");
         let name = added[0].1[1].clone();
@@ -244,7 +244,7 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
 
     // Each node must use the keys that are on its disk.
     for number in 1..=3 {
-        let path = cluster.folder(&format!("keys-{number}"));
+        let path = cluster.directory(&format!("keys-{number}"));
         let text = fs::read_to_string(&path).unwrap();
         assert!(text.contains(&old) && !text.contains(&key) && !text.contains("\nplain"), "node {number}");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -260,11 +260,11 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
 async fn encryption_is_enabled_by_a_rolling_restart() {
     let key = new_key().await;
     let mut cluster = Cluster::start(3).await;
-    let mine = write(&cluster.folder("keys-mine"), &[&key]);
+    let mine = write(&cluster.directory("keys-mine"), &[&key]);
     let load = Writers::start(&cluster);
     load.go_on().await;
     for node in 0..3 {
-        let file = write(&cluster.folder(&format!("keys-{node}")), &["plain", &key]);
+        let file = write(&cluster.directory(&format!("keys-{node}")), &["plain", &key]);
         assert!(cluster.nodes[node].stop().await.success());
         let file = ["--keys-file", file.to_str().unwrap()].map(str::to_owned);
         cluster.nodes[node].process.args_mut().extend(file);
@@ -312,13 +312,13 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
     for number in 1..=3 {
-        let file = write(&cluster.folder(&format!("keys-{number}")), &[&texts[0], &texts[1]]);
+        let file = write(&cluster.directory(&format!("keys-{number}")), &[&texts[0], &texts[1]]);
         // A long election timeout, so that the short pause of the leader causes no election.
         cluster.add(&["--keys-file", file.to_str().unwrap(), "--election-timeout", "10s"]);
     }
     let leader = cluster.start_all().await;
     let term = cluster.status(leader).await.term;
-    let file = cluster.folder("keys-mine");
+    let file = cluster.directory("keys-mine");
     let ring = KeyFile::new(write(&file, &[&texts[0], &texts[1]])).read().unwrap();
     let names: Vec<EntryName> = ring.keys().map(|key| EntryName::Key(key.name())).collect();
     // The open connections still use the first key.
@@ -376,7 +376,7 @@ async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     })
     .await;
     let text = new_key().await;
-    let second = write(&cluster.folder("keys-new"), &[&text]);
+    let second = write(&cluster.directory("keys-new"), &[&text]);
     let added = keys(&cluster, &mine, &["add", second.to_str().unwrap()]).await;
     let name = added[0].1[1].clone();
     keys(&cluster, &mine, &["use", &name]).await;
@@ -399,7 +399,7 @@ async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     assert_eq!(members.iter().filter(|member| member.state == MemberState::Alive).count(), 2);
 
     cluster.nodes[2].stop().await;
-    write(&cluster.folder("keys-3"), &[&text]);
+    write(&cluster.directory("keys-3"), &[&text]);
     cluster.nodes[2].start().await;
     cluster.settled().await;
     assert_eq!(keys(&cluster, &second, &["list"]).await.len(), 3);

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, eventually, folder};
+use muster_e2e::{Cluster, directory, eventually};
 
 /// All files and folders below `dir`.
 fn parts(dir: &Path) -> Vec<PathBuf> {
@@ -21,11 +21,11 @@ async fn no_lost_file_makes_a_key_absent() {
     for key in keys {
         cluster.http.put(cluster.nodes[0].url(key), "value").ok().await;
     }
-    let whole = cluster.folder("whole");
+    let whole = cluster.directory("whole");
     let Cluster { nodes, http, .. } = &mut cluster;
     let node = &mut nodes[0];
     node.stop().await;
-    folder::copy(node.dir(), &whole).unwrap();
+    directory::copy(node.dir(), &whole).unwrap();
     for lost in parts(node.dir()) {
         std::fs::remove_file(&lost).or_else(|_| std::fs::remove_dir_all(&lost)).unwrap();
         node.spawn();
@@ -44,17 +44,17 @@ async fn no_lost_file_makes_a_key_absent() {
             node.kill();
         }
         node.wipe();
-        folder::copy(&whole, node.dir()).unwrap();
+        directory::copy(&whole, node.dir()).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_lone_node_with_a_corrupt_value_says_so_and_stays_ready() {
-    for (key, folder) in [("/kv/large", "state"), ("/d/large", "ring/state")] {
+    for (key, directory) in [("/kv/large", "state"), ("/d/large", "ring/state")] {
         let cluster = Cluster::start(1).await;
         let node = &cluster.nodes[0];
-        let file = node.dir().join(folder).join(format!("1/values/{:020}", 0));
+        let file = node.dir().join(directory).join(format!("1/values/{:020}", 0));
         // The cache does not keep a value of this size.
         cluster.http.put(node.url(key), vec![7; 1 << 20]).ok().await;
         eventually("a read meets the damage", SOON, async || {

@@ -6,14 +6,14 @@ use tokio::process::Command;
 
 /// Runs a page of `docs/operations` in an empty folder, against a cluster.
 async fn run(page: &str, endpoint: &str) {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
         .arg(format!("{}/../../docs/operations/{page}.md", env!("CARGO_MANIFEST_DIR")))
         .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
         .env("MUSTER_ENDPOINT", endpoint)
         .env("MUSTER_NO_DISCOVERY", "true")
-        .current_dir(&folder)
+        .current_dir(&directory)
         .output()
         .await
         .unwrap();

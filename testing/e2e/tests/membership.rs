@@ -7,8 +7,8 @@ use std::time::Duration;
 use muster_api::ErrorCode;
 use muster_api::cluster::{Config, MemberState, Role};
 use muster_e2e::cluster::SOON;
+use muster_e2e::directory::copy;
 use muster_e2e::disk::Disk;
-use muster_e2e::folder::copy;
 use muster_e2e::{Cluster, Plan, eventually, until};
 use serde_json::json;
 use uuid::Uuid;
@@ -182,7 +182,7 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
 async fn a_node_whose_data_dir_is_deleted_stops() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let victim = cluster.leader().await;
-    std::fs::rename(cluster.nodes[victim].dir(), cluster.folder("moved")).unwrap();
+    std::fs::rename(cluster.nodes[victim].dir(), cluster.directory("moved")).unwrap();
     let status = cluster.nodes[victim].process.wait(SOON).await;
     assert_eq!(status.code(), Some(1));
     assert!(cluster.nodes[victim].process.has_logged("was deleted or renamed while this node used it"));
@@ -301,7 +301,7 @@ async fn a_node_that_was_rolled_back_does_not_vote() {
     let old = (leader + 1) % 3;
     let before = cluster.nodes[old].id(&cluster.http).await;
     assert!(cluster.nodes[old].stop().await.success());
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     copy(cluster.nodes[old].dir(), &backup).unwrap();
     cluster.nodes[old].start().await;
     cluster.settled().await;

@@ -127,11 +127,11 @@ async fn top_and_the_slow_log_cover_both_apis_on_all_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secure_servers_log_json_and_have_a_plain_port() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let secret = directory.path().join("secret").display().to_string();
     muster(&["secret", "new", &secret]).await.exits(0);
     for (program, more) in [("muster-node", &["--peer", "127.0.0.1:0"][..]), ("muster-registry", &[])] {
-        let data = folder.path().join(program).display().to_string();
+        let data = directory.path().join(program).display().to_string();
         let flags = [
             "--secret",
             &secret,

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use muster_e2e::cluster::SOON;
-use muster_e2e::folder::{copy, edit};
+use muster_e2e::directory::{copy, edit};
 use muster_e2e::{Cluster, Plan, eventually, until};
 use uuid::Uuid;
 
@@ -43,7 +43,7 @@ async fn an_old_disk_does_not_vote_after_a_full_restart() {
     let behind = (leader + 2) % 3;
     let before = cluster.nodes[old].id(&cluster.http).await;
     assert!(cluster.nodes[old].stop().await.success());
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     copy(cluster.nodes[old].dir(), &backup).unwrap();
     let earlier = remembered(&cluster, behind, before);
     cluster.nodes[old].start().await;
@@ -112,7 +112,7 @@ async fn a_copy_of_a_running_node_counts_as_an_old_disk() {
     let leader = cluster.leader().await;
     let old = (leader + 1) % 3;
     let before = cluster.nodes[old].id(&cluster.http).await;
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     cluster.nodes[old].process.pause();
     copy(cluster.nodes[old].dir(), &backup).unwrap();
     cluster.nodes[old].process.resume();
@@ -204,7 +204,7 @@ async fn an_old_disk_of_the_founder_does_not_fork_the_cluster() {
     let before = cluster.nodes[0].id(&cluster.http).await;
     put(&cluster, 0, "early").await;
     assert!(cluster.nodes[0].stop().await.success());
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     copy(cluster.nodes[0].dir(), &backup).unwrap();
     cluster.nodes[0].start().await;
     for _ in 0..2 {
@@ -253,7 +253,7 @@ async fn a_rolled_back_founder_without_peers_rejoins() {
     }
     cluster.start_all().await;
     assert!(cluster.nodes[0].stop().await.success());
-    let backup = cluster.folder("backup");
+    let backup = cluster.directory("backup");
     copy(cluster.nodes[0].dir(), &backup).unwrap();
     cluster.nodes[0].start().await;
     cluster.settled().await;

@@ -24,13 +24,13 @@ const FULL: std::ops::RangeInclusive<usize> = PACKET_BUDGET + 8 - 16..=PACKET_BU
 struct Broadcasters {
     net: Net,
     members: Vec<Process>,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -> Broadcasters {
     let net = Net::new(3).expect("this test needs root and network namespaces");
-    let folder = TempDir::new().unwrap();
-    let path = |name: String| folder.path().join(name).to_str().unwrap().to_owned();
+    let directory = TempDir::new().unwrap();
+    let path = |name: String| directory.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("keys".into()), muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
     let port = format!("{PORT}");
     let full = FULL.end().to_string();
@@ -59,7 +59,7 @@ async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -
         member.spawn();
         members.push(member);
     }
-    Broadcasters { net, members, _folder: folder }
+    Broadcasters { net, members, _directory: directory }
 }
 
 impl Broadcasters {

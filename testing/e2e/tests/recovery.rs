@@ -12,7 +12,7 @@ use muster_api::registry::Clusters;
 use muster_client::Error;
 use muster_e2e::cli::{CommandOutput, muster, run};
 use muster_e2e::cluster::SOON;
-use muster_e2e::folder::{copy, edit};
+use muster_e2e::directory::{copy, edit};
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -77,7 +77,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     }
     drop(during);
     for node in lost {
-        copy(cluster.nodes[node].dir(), &cluster.folder(&format!("old-{node}"))).unwrap();
+        copy(cluster.nodes[node].dir(), &cluster.directory(&format!("old-{node}"))).unwrap();
         cluster.nodes[node].wipe();
     }
 
@@ -154,7 +154,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     let mut back = Vec::new();
     for node in lost {
         let other = cluster.add(&[]);
-        copy(&cluster.folder(&format!("old-{node}")), cluster.nodes[other].dir()).unwrap();
+        copy(&cluster.directory(&format!("old-{node}")), cluster.nodes[other].dir()).unwrap();
         let path = cluster.nodes[other].dir().join("identity.json");
         // The new nodes already use the old ports.
         edit(&path, |identity| ["http_port", "peer_port"].into_iter().for_each(|port| drop(identity.remove(port))))
@@ -290,7 +290,7 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
 async fn an_encrypted_cluster_continues_with_the_same_keys() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
-    let [file, outsider] = ["keys", "other-keys"].map(|name| cluster.folder(name));
+    let [file, outsider] = ["keys", "other-keys"].map(|name| cluster.directory(name));
     for file in [&file, &outsider] {
         std::fs::write(file, muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
         std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
+use muster_e2e::directory::edit;
 use muster_e2e::figures::rounds;
-use muster_e2e::folder::edit;
 use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually};
 
 /// A single node that has been started once and has some data.
@@ -68,19 +68,19 @@ fn assert_private(path: &Path) {
 #[ignore = "runs before a release"]
 async fn new_data_is_private_and_wider_modes_get_a_warning() {
     let mut cluster = Cluster::start(1).await;
-    let backup = cluster.folder("backup").display().to_string();
-    let restored = cluster.folder("restored").display().to_string();
+    let backup = cluster.directory("backup").display().to_string();
+    let restored = cluster.directory("restored").display().to_string();
     run("muster", &["-e", &cluster.endpoint(0), "backup", &backup], b"").await.exits(0);
     run("muster", &["restore", &backup, "--data-dir", &restored], b"").await.exits(0);
     assert!(cluster.nodes[0].stop().await.success());
     // The harness has created the data dir of the cluster's registry.
-    let args = ["--http", "127.0.0.1:0", "--data-dir", &cluster.folder("own-registry").display().to_string()];
+    let args = ["--http", "127.0.0.1:0", "--data-dir", &cluster.directory("own-registry").display().to_string()];
     let mut registry = Process::new("registry", binaries::program("muster-registry"), args.map(str::to_owned));
     registry.spawn();
     registry.ready().await;
     for name in ["n1", "own-registry", "backup", "restored"] {
-        assert!(cluster.folder(name).exists(), "{name}");
-        assert_private(&cluster.folder(name));
+        assert!(cluster.directory(name).exists(), "{name}");
+        assert_private(&cluster.directory(name));
     }
     assert!(!cluster.nodes[0].process.has_logged("other users"));
 

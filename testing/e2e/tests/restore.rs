@@ -30,7 +30,7 @@ fn without_registry() -> Cluster {
 fn add_node(cluster: &mut Cluster, ip: Ipv4Addr, join: &str) -> usize {
     let name = format!("n{}", cluster.nodes.len() + 1);
     let args = ["--http", &format!("{ip}:0"), "--peer", &format!("{ip}:8051"), "--join", join].map(str::to_owned);
-    cluster.nodes.push(Node::new(&name, &cluster.folder(&name), args));
+    cluster.nodes.push(Node::new(&name, &cluster.directory(&name), args));
     cluster.nodes.len() - 1
 }
 
@@ -38,7 +38,7 @@ fn add_node(cluster: &mut Cluster, ip: Ipv4Addr, join: &str) -> usize {
 async fn back_up(cluster: &Cluster, value: &'static str) -> String {
     cluster.client().put("k", value).await.unwrap();
     cluster.client().ring().put("k", value).await.unwrap();
-    let file = cluster.folder(value).display().to_string();
+    let file = cluster.directory(value).display().to_string();
     muster(&["-e", &cluster.endpoint(0), "backup", &file]).await.exits(0);
     file
 }
@@ -120,7 +120,7 @@ async fn with_join_every_restore_gives_one_cluster() {
 async fn a_snapshot_of_etcd_on_every_node_gives_one_cluster() {
     let etcd = Etcd::single().await;
     let mut cluster = without_registry();
-    let file = cluster.folder("etcd.db").display().to_string();
+    let file = cluster.directory("etcd.db").display().to_string();
     put(&connect(etcd.endpoint()).await.unwrap(), "k", "from etcd", 0).await;
     etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
     for node in &cluster.nodes {
@@ -254,7 +254,7 @@ fn resolve_to(node: &mut Node, pods: &[Ipv4Addr], dir: &Path) {
 async fn empty_pods_do_not_bootstrap_while_a_survivor_answers() {
     const JOIN: &str = "pod-0:8051,pod-1:8051,pod-2:8051,pods:8051";
     let mut cluster = Plan::new(0).without_registry().lay();
-    let dir = cluster.folder("");
+    let dir = cluster.directory("");
     let mut pods = [(); 5].map(|()| own_loopback());
     for ip in pods {
         let node = add_node(&mut cluster, ip, JOIN);

@@ -538,7 +538,7 @@ async fn the_ring_continues_from_one_disk() {
     cluster.nodes[1].wipe();
     // The third machine keeps only what it has of the ring.
     let dir = cluster.nodes[2].dir().to_owned();
-    let kept = cluster.folder("kept");
+    let kept = cluster.directory("kept");
     std::fs::rename(dir.join("ring"), &kept).unwrap();
     cluster.nodes[2].wipe();
     std::fs::create_dir_all(&dir).unwrap();

@@ -39,6 +39,7 @@ const TABLE: &[Row] = &[
     // These answers depend on the caller: see monitoring.rs.
     (USERS, &["GET /cluster/traffic", "GET /usage", "GET /leases", "GET /locks"], &[]),
     (OWNER, &[r#"POST /retention/pause {"prefix":"a/"}"#], &[]),
+    (USERS, &["GET /dashboard/main.js"], &[]),
     (USERS, &["GET /", "GET /users", "GET /cluster/members", "GET /cluster/state", "GET /cluster/leader", "GET /cluster/status",
               "GET /cluster/activity", "GET /cluster/config", "GET /cluster/ring", r#"POST /leases {"ttl":"9s"}"#, r#"POST /login {"ttl":"0s"}"#],
         &[(Method::MemberList, "{}"), (Method::Status, "{}"), (Method::Alarm, "{}"), (Method::LeaseGrant, r#"{"TTL":9}"#),

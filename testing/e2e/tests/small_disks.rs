@@ -50,8 +50,8 @@ async fn delete(cluster: &Cluster, key: &str) -> u16 {
     call.within(Duration::from_secs(10)).send().await.unwrap().status
 }
 
-fn value_bytes(cluster: &Cluster, folder: &str) -> u64 {
-    let engine = cluster.nodes[0].dir().join(folder).join("1");
+fn value_bytes(cluster: &Cluster, directory: &str) -> u64 {
+    let engine = cluster.nodes[0].dir().join(directory).join("1");
     let files = ["tables", "values"].into_iter().flat_map(|part| std::fs::read_dir(engine.join(part)).unwrap());
     files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
@@ -156,7 +156,7 @@ async fn deleted_values_free_their_space_while_nothing_is_written() {
     write_and_delete("d", "ring/state").await;
 }
 
-async fn write_and_delete(space: &str, folder: &str) {
+async fn write_and_delete(space: &str, directory: &str) {
     let (_disk, mut cluster) = alone(1 << 30).await;
     cluster.usable().await;
     for number in 0..60 {
@@ -170,7 +170,7 @@ async fn write_and_delete(space: &str, folder: &str) {
     }
     // The open file of the value log stays, and the last segment of the history keeps its values.
     let left = eventually("the space is freed", 2 * SOON, async || {
-        let left = value_bytes(&cluster, folder);
+        let left = value_bytes(&cluster, directory);
         (left < 15 * MB as u64).then_some(left)
     })
     .await;

@@ -236,9 +236,9 @@ async fn large_values_are_converted_despite_kills() {
     }
     assert!(cluster.nodes[0].stop().await.success());
     cluster.nodes[0].process.run_as(binaries::program("muster-node"));
-    let folders = ["state", "ring/state"].map(|state| cluster.nodes[0].dir().join(state).join("1/values"));
+    let directories = ["state", "ring/state"].map(|state| cluster.nodes[0].dir().join(state).join("1/values"));
     let converted = || -> u64 {
-        let files = folders.iter().flat_map(std::fs::read_dir).flatten();
+        let files = directories.iter().flat_map(std::fs::read_dir).flatten();
         files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
     };
     for quarters in 1..=4 {
@@ -275,7 +275,7 @@ async fn a_node_before_3_4_is_refused_and_told_why() {
     let tcp = TcpListener::bind((own_loopback(), 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
     let udp = UdpSocket::bind(address).await.unwrap();
-    let stamps = StampFile::new(cluster.folder("stamp"));
+    let stamps = StampFile::new(cluster.directory("stamp"));
     let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
     options.seeds = vec![node.peer().to_string()];
     options.metadata = b"\x03old\x03h:1\0\0\x02\0\x02\0\x01\x01".to_vec().into();

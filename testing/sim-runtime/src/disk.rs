@@ -90,14 +90,14 @@ impl Journal {
 ///
 /// # Errors
 /// If the machine has no power.
-pub fn synced(folder: &Path) -> io::Result<()> {
+pub fn synced(directory: &Path) -> io::Result<()> {
     let sync = sync();
     // If copying fails, the previous copy stays, as if the sync had not happened.
     if sync.reached_disk && try_with(|_| ()).is_some() {
-        let copy = beside(folder, "synced");
-        let new = beside(folder, "syncing");
+        let copy = beside(directory, "synced");
+        let new = beside(directory, "syncing");
         drop(std::fs::remove_dir_all(&new));
-        if copy_folder(folder, &new).is_ok() {
+        if copy_directory(directory, &new).is_ok() {
             drop(std::fs::remove_dir_all(&copy));
             drop(std::fs::rename(&new, &copy));
         }
@@ -171,25 +171,25 @@ fn sync() -> Sync {
 ///
 /// # Errors
 /// If copying fails.
-pub fn keep(folder: &Path) -> io::Result<()> {
-    let copy = beside(folder, "kept");
+pub fn keep(directory: &Path) -> io::Result<()> {
+    let copy = beside(directory, "kept");
     drop(std::fs::remove_dir_all(&copy));
-    if folder.exists() { copy_folder(folder, &copy) } else { Ok(()) }
+    if directory.exists() { copy_directory(directory, &copy) } else { Ok(()) }
 }
 
 /// Restores a directory: after a power failure to the last [sync](synced), otherwise to the last [copy](keep).
 ///
 /// # Errors
 /// If the files cannot be moved.
-pub fn restore(folder: &Path, power_failed: bool) -> io::Result<()> {
-    let kept = beside(folder, "kept");
-    let synced = beside(folder, "synced");
+pub fn restore(directory: &Path, power_failed: bool) -> io::Result<()> {
+    let kept = beside(directory, "kept");
+    let synced = beside(directory, "synced");
     let (from, other) = if power_failed { (&synced, &kept) } else { (&kept, &synced) };
-    if folder.exists() {
-        std::fs::remove_dir_all(folder)?;
+    if directory.exists() {
+        std::fs::remove_dir_all(directory)?;
     }
     if from.exists() {
-        std::fs::rename(from, folder)?;
+        std::fs::rename(from, directory)?;
     }
     if other.exists() {
         std::fs::remove_dir_all(other)?;
@@ -197,17 +197,17 @@ pub fn restore(folder: &Path, power_failed: bool) -> io::Result<()> {
     Ok(())
 }
 
-fn beside(folder: &Path, what: &str) -> PathBuf {
-    folder.with_extension(what)
+fn beside(directory: &Path, what: &str) -> PathBuf {
+    directory.with_extension(what)
 }
 
-fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_folder(&entry.path(), &target)?;
+            copy_directory(&entry.path(), &target)?;
         } else {
             copy_file(&entry.path(), &target)?;
         }
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_restored_with_its_holes() {
-        let folder = std::env::temp_dir().join(format!("muster-sim-runtime-{}", std::process::id()));
-        let state = folder.join("state");
+        let directory = std::env::temp_dir().join(format!("muster-sim-runtime-{}", std::process::id()));
+        let state = directory.join("state");
         std::fs::create_dir_all(state.join("inner")).unwrap();
         let file = File::create(state.join("inner/journal")).unwrap();
         file.set_len(1 << 20).unwrap();
@@ -255,7 +255,7 @@ mod tests {
         restore(&state, false).unwrap();
         assert_eq!(std::fs::read(state.join("inner/journal")).unwrap(), before);
         assert!(!state.join("new").exists());
-        assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1, "a copy remains");
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 1, "a copy remains");
+        std::fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_node::flags::{self, Flags, Recover, Restore};
 use muster_node::members::identity::Identity;
 use muster_node::model::Author;
-use muster_node::raft::{EngineRole, Replication};
+use muster_node::raft::{RaftRole, Replication};
 use muster_node::startup::parts::{Data, End, Parts};
 use muster_node::startup::{recovery, restore};
 use muster_node::storage::StorageOptions;
@@ -66,7 +66,7 @@ pub struct Cluster {
     founded: bool,
     /// The number of leader transfers.
     transfers: Arc<AtomicU64>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 struct Node {
@@ -100,10 +100,10 @@ impl Cluster {
     pub fn new(seed: u64, count: usize) -> Self {
         let mut sim = Simulation::new(seed);
         let memory = PathBuf::from("/dev/shm");
-        let folder =
+        let directory =
             if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.expect("a folder");
         let node = |number: usize| Node {
-            dir: folder.path().join(format!("n{number}")),
+            dir: directory.path().join(format!("n{number}")),
             starts: 0,
             alone: false,
             lies: false,
@@ -130,7 +130,7 @@ impl Cluster {
             clients: count,
             founded: false,
             transfers,
-            folder,
+            directory,
         };
         this.sim.start(count, || async {});
         this
@@ -388,7 +388,7 @@ impl Cluster {
                 None => {}
                 Some(Ok(End::RolledBack)) => {
                     self.stop(node, false);
-                    muster_node::members::set_aside::set_aside(&self.nodes[node].dir)
+                    muster_node::members::quarantine::quarantine(&self.nodes[node].dir)
                         .map_err(|error| error.to_string())?;
                     self.start(node);
                 }
@@ -407,14 +407,14 @@ impl Cluster {
     }
 
     /// The directory of all data directories.
-    pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+    pub fn directory(&self) -> &std::path::Path {
+        self.directory.path()
     }
 }
 
 fn leads(replication: &Replication) -> Option<u64> {
     let raft = replication.view.raft_metrics();
-    (raft.role == Some(EngineRole::Leader)).then_some(raft.term)
+    (raft.role == Some(RaftRole::Leader)).then_some(raft.term)
 }
 
 async fn run(

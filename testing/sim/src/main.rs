@@ -67,8 +67,8 @@ mod simulated {
         // Every power cut makes the nodes log errors.
         env_logger::init_from_env(env_logger::Env::default().default_filter_or("off"));
         let arguments = Arguments::parse();
-        if let Some(folder) = &arguments.record {
-            course::record(folder);
+        if let Some(directory) = &arguments.record {
+            course::record(directory);
             return ExitCode::SUCCESS;
         }
         let began = Instant::now();

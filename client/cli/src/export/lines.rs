@@ -199,9 +199,9 @@ mod tests {
         for at in 0..file.len() - 1 {
             assert!(read(&file[..at]).is_err(), "cut at {at}");
             for bit in 0..8 {
-                let mut damaged = file.clone();
-                damaged[at] ^= 1 << bit;
-                assert!(read(&damaged).is_err(), "{}", damaged.escape_ascii());
+                let mut corrupt = file.clone();
+                corrupt[at] ^= 1 << bit;
+                assert!(read(&corrupt).is_err(), "{}", corrupt.escape_ascii());
             }
         }
     }

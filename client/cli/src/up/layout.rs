@@ -145,8 +145,8 @@ pub(crate) fn program(name: &str) -> Result<PathBuf, Failure> {
     let this = std::env::current_exe().and_then(std::fs::canonicalize);
     let beside = this.ok().and_then(|this| this.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = beside.into_iter().chain(std::env::split_paths(&path));
-    folders.map(|folder| folder.join(name)).find(|candidate| candidate.is_file()).ok_or_else(|| {
+    let directories = beside.into_iter().chain(std::env::split_paths(&path));
+    directories.map(|directory| directory.join(name)).find(|candidate| candidate.is_file()).ok_or_else(|| {
         let what = format!("there is no {name} in this program's folder or on the PATH");
         Failure::new(Status::Failed, format!("{what}\nBuild it with `cargo build --release`, or install it."))
     })

@@ -250,7 +250,7 @@ async fn a_stream_without_keys_detects_a_truncated_record() {
         let end = read(&mut with_checksums().0.opener, &sent[..len]).await;
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "within a record");
     }
-    assert_eq!(counters.read(Default::default()).streams_damaged, 0);
+    assert_eq!(counters.read(Default::default()).streams_corrupt, 0);
 }
 
 #[tokio::test]
@@ -281,7 +281,7 @@ async fn a_stream_without_keys_detects_every_flipped_bit() {
         };
         assert!(expected.starts_with(&out), "bit {bit}");
         assert_eq!(end, Some(io::ErrorKind::InvalidData), "bit {bit}");
-        assert_eq!(counters.read(Default::default()).streams_damaged, 1, "bit {bit}");
+        assert_eq!(counters.read(Default::default()).streams_corrupt, 1, "bit {bit}");
     }
 }
 

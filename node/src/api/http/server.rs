@@ -81,7 +81,7 @@ impl Bound {
         tokio::spawn(keep_staleness_low(Arc::downgrade(&app)));
         tokio::spawn(activity::record(Arc::downgrade(&app)));
         tokio::spawn(security::keep_users_required(Arc::downgrade(&app)));
-        tokio::spawn(security::announce_users(app.keyspace.users(), app.admin.lifecycle.card.clone()));
+        tokio::spawn(security::announce_users(app.keyspace.users(), app.admin.lifecycle.metadata.clone()));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);

@@ -20,7 +20,7 @@ use super::clocks::VoterClocks;
 use super::lag::Lag;
 use super::model::ClusterHealth;
 use super::report::{NodeReport, Presence, ProbeResponse};
-use crate::members::roster::Phase;
+use crate::members::member_list::Phase;
 use crate::model::{ClusterVersion, settings};
 use crate::raft::membership::rules::MIN_VOTERS;
 use crate::raft::read_index::ReadIndex;
@@ -128,7 +128,7 @@ impl HealthMonitor {
     /// Probes the other nodes regularly. Runs until it is dropped.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let mut leadership = self.view.leadership();
-        let mut roster = self.view.roster.clone();
+        let mut member_list = self.view.member_list.clone();
         // Each node has at most one probe in flight, so a silent node delays no other.
         let mut probes = FuturesUnordered::new();
         let mut in_flight = BTreeSet::new();
@@ -140,7 +140,7 @@ impl HealthMonitor {
                     in_flight.remove(&id);
                 }
                 Ok(()) = leadership.changed() => interval = MIN_INTERVAL,
-                Ok(()) = roster.changed() => interval = MIN_INTERVAL,
+                Ok(()) = member_list.changed() => interval = MIN_INTERVAL,
                 () = self.view.replicas_changed() => interval = MIN_INTERVAL,
                 () = sleep_until(last_round + interval) => {
                     last_round = Instant::now();
@@ -209,7 +209,7 @@ impl HealthMonitor {
         if id == self.view.me() {
             return self.own_response(wanted);
         }
-        let Some(version) = self.view.roster().members.get(&id).map(|entry| entry.card.version) else {
+        let Some(version) = self.view.member_list().members.get(&id).map(|entry| entry.metadata.version) else {
             return ProbeResponse::default();
         };
         let call = if version >= ClusterVersion::V4_0 {
@@ -355,18 +355,20 @@ impl HealthMonitor {
 
     fn live_members(&self) -> BTreeSet<Uuid> {
         let cluster_id = self.view.cluster_id();
-        let roster = self.view.roster();
-        let live =
-            roster.members.iter().filter(|(_, entry)| entry.state.is_live() && entry.card.cluster_id == cluster_id);
+        let member_list = self.view.member_list();
+        let live = member_list
+            .members
+            .iter()
+            .filter(|(_, entry)| entry.state.is_live() && entry.metadata.cluster_id == cluster_id);
         live.map(|(id, _)| *id).collect()
     }
 
     fn is_alive(&self, id: Uuid) -> bool {
-        let state = self.view.roster.borrow().members.get(&id).map(|entry| entry.state);
+        let state = self.view.member_list.borrow().members.get(&id).map(|entry| entry.state);
         id == self.view.me() || state == Some(MemberState::Alive)
     }
 
     fn phase(&self, id: Uuid) -> Phase {
-        self.view.roster.borrow().members.get(&id).map(|entry| entry.card.phase).unwrap_or_default()
+        self.view.member_list.borrow().members.get(&id).map(|entry| entry.metadata.phase).unwrap_or_default()
     }
 }

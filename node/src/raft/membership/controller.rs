@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::probation::Probations;
 use super::rules::{self, Life, MembershipChange, View};
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::model::settings;
 use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::read_index::ReadIndex;
@@ -83,13 +83,13 @@ impl Controller {
     pub(in crate::raft) async fn run(mut self) {
         let cluster = self.cluster.clone();
         let mut leadership = cluster.leadership();
-        let mut roster = cluster.roster.clone();
+        let mut member_list = cluster.member_list.clone();
         let mut configuration = cluster.configuration();
         loop {
             let leads = leadership.borrow().leader == Some(cluster.me());
             let goes_on = tokio::select! {
                 changed = leadership.changed() => changed.is_ok(),
-                changed = roster.changed() => changed.is_ok(),
+                changed = member_list.changed() => changed.is_ok(),
                 changed = configuration.changed() => changed.is_ok(),
                 () = cluster.replicas_changed() => true,
                 () = tokio::time::sleep(POLL_INTERVAL), if leads => true,
@@ -116,13 +116,13 @@ impl Controller {
 
     /// Notes the nodes that have lost their votes, or the leadership that their priority gave them.
     fn note_losses(&mut self) {
-        let roster = self.cluster.roster();
-        let priority = |id: Option<Uuid>| Some(roster.members.get(&id?)?.card.priority);
+        let member_list = self.cluster.member_list();
+        let priority = |id: Option<Uuid>| Some(member_list.members.get(&id?)?.metadata.priority);
         let voters = self.cluster.voters();
         let leader = self.cluster.leadership.borrow().leader.or(self.last_leader);
         let deposed = self.last_leader.filter(|_| priority(self.last_leader) > priority(leader));
         // A healthy node can lose its vote, too, for example to balance the zones.
-        let is_alive = |id: &Uuid| roster.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive);
+        let is_alive = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive);
         let is_unwell = |id: &&Uuid| !is_alive(id) || self.absent.0.contains_key(id) || self.faulty.0.contains_key(id);
         let demoted = self.last_voters.difference(&voters).filter(is_unwell);
         // A node that catches up sees the changes of the past.
@@ -145,15 +145,15 @@ impl Controller {
         let health = self.health.current();
         let last_answer = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
 
-        let roster = cluster.roster();
-        let known: BTreeSet<Uuid> = roster.members.keys().chain(&voters).chain(&learners).copied().collect();
+        let member_list = cluster.member_list();
+        let known: BTreeSet<Uuid> = member_list.members.keys().chain(&voters).chain(&learners).copied().collect();
         self.absent.0.retain(|id, _| known.contains(id));
         self.faulty.0.retain(|id, _| known.contains(id));
         let mut nodes = BTreeMap::new();
         for id in known {
-            let entry = roster.members.get(&id);
+            let entry = member_list.members.get(&id);
             let state = entry.map_or(MemberState::Failed, |entry| entry.state);
-            let card = entry.map(|entry| entry.card.clone()).unwrap_or_default();
+            let metadata = entry.map(|entry| entry.metadata.clone()).unwrap_or_default();
             let silent_for = last_answer(id).map_or(Duration::MAX, |at| at.elapsed());
             let has_stopped = state == MemberState::Left;
             let answers = silent_for < if has_stopped { cluster.lately / 2 } else { cluster.lately };
@@ -168,24 +168,24 @@ impl Controller {
                 self.probations.note_absence(id, now);
             }
             // A departing node only hands off its data. An older release stops once it applies the cluster version.
-            let stays = !cluster.is_departing(id) && card.version >= cluster.version();
+            let stays = !cluster.is_departing(id) && metadata.version >= cluster.version();
             let keeps_up = answers && self.health.lag_of(id).is_some_and(|lag| lag.is_caught_up()) && stays;
             // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
             let removed =
                 if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };
             // If two nodes run under one identity, neither is added as long as both run. A member is not removed for
             // that, and nothing that gossip says costs a voter its vote.
-            let may_join = entry.is_none_or(|entry| !entry.duplicate && !card.is_outdated())
-                && card.would_join(settings::restored_from(&cluster.configuration.borrow()));
-            let may_learn = !card.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
+            let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.is_outdated())
+                && metadata.would_join(settings::restored_from(&cluster.configuration.borrow()));
+            let may_learn = !metadata.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 life,
                 eligible: !removed && (voters.contains(&id) || may_learn),
                 caught_up_for: self.caught_up.note(id, keeps_up),
                 probation: self.probations.of(id, now),
                 faulty_for: self.faulty.note(id, !health.report(id).is_some_and(NodeReport::is_healthy)),
-                zone: card.zone,
-                priority: card.priority,
+                zone: metadata.zone,
+                priority: metadata.priority,
             };
             nodes.insert(id, node);
         }
@@ -205,8 +205,8 @@ impl Controller {
 
     /// The error says why the change is not done yet.
     async fn make(&mut self, view: &View, change: &MembershipChange) -> Result<(), String> {
-        let roster = self.cluster.roster();
-        let node = |id: &Uuid| (NodeId(*id), Node { name: roster.name(*id) });
+        let member_list = self.cluster.member_list();
+        let node = |id: &Uuid| (NodeId(*id), Node { name: member_list.name(*id) });
         let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
         let members = match change {
             MembershipChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
@@ -217,7 +217,7 @@ impl Controller {
                 let expected = view.alive(voters);
                 let up = self.health.find_up(&expected, Duration::MAX).await;
                 if let Some(silent) = expected.difference(&up).next() {
-                    return Err(format!("{} does not answer", roster.name(*silent)));
+                    return Err(format!("{} does not answer", member_list.name(*silent)));
                 }
                 ChangeMembers::ReplaceAllVoters(ids(voters))
             }
@@ -240,7 +240,7 @@ impl Controller {
     }
 
     fn log(&mut self, change: &MembershipChange, result: Result<(), String>) {
-        let told = describe(change, &self.cluster.roster());
+        let told = describe(change, &self.cluster.member_list());
         let Err(why) = result else { return log::info!("{told}") };
         let refused = format!("not yet done: {told}: {why}");
         if self.refused != refused {
@@ -250,14 +250,14 @@ impl Controller {
     }
 }
 
-fn describe(change: &MembershipChange, roster: &Roster) -> String {
-    let names = |ids: &BTreeSet<Uuid>| ids.iter().map(|id| roster.name(*id)).collect::<Vec<_>>().join(", ");
+fn describe(change: &MembershipChange, member_list: &MemberList) -> String {
+    let names = |ids: &BTreeSet<Uuid>| ids.iter().map(|id| member_list.name(*id)).collect::<Vec<_>>().join(", ");
     match change {
         MembershipChange::Finish => "finished an interrupted change of the voters".to_owned(),
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
         MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
-        MembershipChange::HandOver(to) => format!("{} leads, as the priorities require", roster.name(*to)),
+        MembershipChange::HandOver(to) => format!("{} leads, as the priorities require", member_list.name(*to)),
     }
 }
 
@@ -267,7 +267,7 @@ fn remind_removed(cluster: &ClusterView, calls: &Calls) {
     let metrics = cluster.raft.server_metrics();
     let replicates =
         |id: Uuid| metrics.borrow_watched().committed_membership_config.membership().get_node(&NodeId(id)).is_some();
-    for (&id, entry) in &cluster.roster().members {
+    for (&id, entry) in &cluster.member_list().members {
         if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.may_go(id) {
             let calls = calls.clone();
             tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });

@@ -16,7 +16,7 @@ use super::core::{Core, Eligibility, Input};
 use super::disqualification::Disqualification;
 use super::memory::{Mark, Memory};
 use super::verdict::{Others, Round, is_removed};
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::peers::{ConnectError, Peers};
 use crate::raft::transfer::Transfer;
 use crate::raft::types::{Vote, position};
@@ -133,7 +133,7 @@ impl Guard {
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let view = &self.context.view;
         // Reuse these receivers. A fresh clone of an unread one always reports a change.
-        let mut roster = view.roster.clone();
+        let mut member_list = view.member_list.clone();
         let mut cluster_id = view.cluster_id.clone();
         let mut asked = BTreeSet::new();
         let mut foreign_nodes = ForeignNodes::default();
@@ -161,7 +161,7 @@ impl Guard {
             };
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}
-                () = news_or_time(&mut roster, &mut cluster_id), if !settled => {}
+                () = news_or_time(&mut member_list, &mut cluster_id), if !settled => {}
                 _ = eligibility.changed() => {}
                 // The others count the voters with a full disk.
                 _ = disk.wait_for(|disk| disk.is_full() != was_full) => {}
@@ -176,7 +176,7 @@ impl Guard {
 
     fn check_duplicate(&self) {
         let Context { view, storage, .. } = &self.context;
-        let seen = || view.roster.borrow().members.get(&view.me()).is_some_and(|own| own.duplicate);
+        let seen = || view.member_list.borrow().members.get(&view.me()).is_some_and(|own| own.duplicate);
         if self.eligibility.borrow().has_duplicate() && !seen() {
             self.handle(Input::NoDuplicate { held: held(storage, 0) });
         }
@@ -285,17 +285,19 @@ impl Guard {
         let view = &self.context.view;
         let me = view.me();
         let voters = view.voters();
-        let roster = view.roster();
+        let member_list = view.member_list();
         let ours = |id: &Uuid| {
-            roster.members.get(id).is_some_and(|entry| {
-                entry.state.is_live() && entry.card.cluster_id.is_some() && entry.card.cluster_id == view.cluster_id()
+            member_list.members.get(id).is_some_and(|entry| {
+                entry.state.is_live()
+                    && entry.metadata.cluster_id.is_some()
+                    && entry.metadata.cluster_id == view.cluster_id()
             })
         };
-        let others = roster.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_ASKED);
+        let others = member_list.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_ASKED);
         let answers = self.ask(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
-        let roster = view.roster();
-        let foreign_nodes = roster.members.values().filter_map(|entry| {
-            let foreign = entry.state == MemberState::Alive && entry.card.cluster_id != view.cluster_id();
+        let member_list = view.member_list();
+        let foreign_nodes = member_list.members.values().filter_map(|entry| {
+            let foreign = entry.state == MemberState::Alive && entry.metadata.cluster_id != view.cluster_id();
             foreign.then(|| entry.peer.to_string())
         });
         Round {
@@ -325,11 +327,11 @@ impl Guard {
         let Context { view, peers, .. } = &self.context;
         let Some(own) = view.cluster_id() else { return };
         let ids = {
-            let roster = view.roster();
-            let foreign = roster
+            let member_list = view.member_list();
+            let foreign = member_list
                 .members
                 .iter()
-                .filter(|(_, entry)| entry.state == MemberState::Alive && entry.card.is_of_another(Some(own)));
+                .filter(|(_, entry)| entry.state == MemberState::Alive && entry.metadata.is_of_another(Some(own)));
             foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
         };
         if !foreign_nodes.are_due(&ids) {
@@ -360,15 +362,15 @@ impl Guard {
     /// The replicas that this node reports to.
     fn replicas(&self) -> Vec<Uuid> {
         let view = &self.context.view;
-        let roster = view.roster();
+        let member_list = view.member_list();
         let replicas = view.voters().into_iter().chain(view.learners());
-        replicas.filter(|id| *id != view.me() && roster.members.contains_key(id)).take(MAX_REPORTED).collect()
+        replicas.filter(|id| *id != view.me() && member_list.members.contains_key(id)).take(MAX_REPORTED).collect()
     }
 
     /// The stamp of this node's present life; 0 before gossip knows it.
     fn stamp(&self) -> u64 {
         let view = &self.context.view;
-        view.roster.borrow().members.get(&view.me()).map_or(0, |entry| entry.incarnation)
+        view.member_list.borrow().members.get(&view.me()).map_or(0, |entry| entry.incarnation)
     }
 
     /// How far this node has come, all of it synced. `None` if the disk does not answer.
@@ -404,10 +406,13 @@ impl ForeignNodes {
 }
 
 /// Returns when the members or the cluster change, or when it is time to ask again.
-async fn news_or_time(roster: &mut watch::Receiver<Arc<Roster>>, cluster_id: &mut watch::Receiver<Option<Uuid>>) {
+async fn news_or_time(
+    member_list: &mut watch::Receiver<Arc<MemberList>>,
+    cluster_id: &mut watch::Receiver<Option<Uuid>>,
+) {
     tokio::select! {
         () = tokio::time::sleep(ASK_INTERVAL) => {}
-        Ok(()) = roster.changed() => {}
+        Ok(()) = member_list.changed() => {}
         Ok(()) = cluster_id.changed() => {}
     }
 }
@@ -418,15 +423,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_news_end_the_wait_early() {
-        let (roster, mut seen) = watch::channel(Arc::new(Roster::default()));
+        let (member_list, mut seen) = watch::channel(Arc::new(MemberList::default()));
         let (joined, mut cluster) = watch::channel(None);
-        roster.send_replace(Arc::default());
+        member_list.send_replace(Arc::default());
         let begin = Instant::now();
         news_or_time(&mut seen, &mut cluster).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
         news_or_time(&mut seen, &mut cluster).await;
         assert!(begin.elapsed() >= ASK_INTERVAL, "the same news again");
-        drop((roster, joined));
+        drop((member_list, joined));
         news_or_time(&mut seen, &mut cluster).await;
         assert!(begin.elapsed() >= ASK_INTERVAL * 2, "there will be no more news");
     }

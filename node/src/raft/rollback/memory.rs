@@ -67,7 +67,7 @@ enum Unusable {
     /// A newer release wrote it, in this format.
     Newer(u16),
     /// It is damaged; the text is for people.
-    Damaged(String),
+    Corrupt(String),
 }
 
 /// This node's memory of the others. Changes are written in the background, and a new life of a node at once.
@@ -97,7 +97,7 @@ impl Memory {
         let marks = match read {
             Ok(marks) => marks,
             Err(Unusable::Newer(version)) => return Err(OpenError::newer(&path, version)),
-            Err(Unusable::Damaged(why)) => {
+            Err(Unusable::Corrupt(why)) => {
                 let aside = path.with_extension("damaged");
                 log::error!("{} cannot be used ({why}); it is moved to {}", path.display(), aside.display());
                 let _: Result<_, _> = fs::rename(&path, aside);
@@ -186,9 +186,9 @@ fn encode(marks: &Marks) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Marks, Unusable> {
-    let damaged = |why: &str| Err(Unusable::Damaged(why.to_owned()));
+    let corrupt = |why: &str| Err(Unusable::Corrupt(why.to_owned()));
     if bytes.len() < HEAD || &bytes[..8] != MAGIC {
-        return damaged("it does not begin like a file of this program");
+        return corrupt("it does not begin like a file of this program");
     }
     // The version comes first, because a newer release may lay out the rest in another way.
     let version = u16::from_le_bytes([bytes[8], bytes[9]]);
@@ -196,12 +196,12 @@ fn decode(bytes: &[u8]) -> Result<Marks, Unusable> {
         return Err(Unusable::Newer(version));
     }
     if bytes[12..HEAD] != checksum(bytes).to_le_bytes() {
-        return damaged("its checksum is wrong");
+        return corrupt("its checksum is wrong");
     }
     let count = usize::from(u16::from_le_bytes([bytes[10], bytes[11]]));
     let (rows, rest) = bytes[HEAD..].as_chunks::<ROW>();
     if rows.len() != count || !rest.is_empty() {
-        return damaged("its length is wrong");
+        return corrupt("its length is wrong");
     }
     let parse = |row: &[u8; ROW]| {
         let mut row = &row[..];

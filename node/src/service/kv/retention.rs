@@ -67,7 +67,7 @@ pub(super) async fn run(
         let now = *progress.borrow();
         let disk = *disk.borrow();
         let configuration = view.configuration().borrow().clone();
-        let is_paused = settings::is_retention_paused(&configuration, now.stamp_ms);
+        let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
         let size = settings::history_size(&configuration).saturating_mul(if is_paused { PAUSED_SIZE } else { 1 });
         state.limit_history(limit(size, state.history_bytes(), &disk));
         let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));

@@ -20,7 +20,7 @@ use super::repairer::Repairer;
 use super::shared::RingShared;
 use super::wire::{RingAnswer, RingCall, RingError};
 use super::{CALL_TIMEOUT, COPIES};
-use crate::members::roster::Phase;
+use crate::members::member_list::Phase;
 use crate::model::{Author, settings};
 use crate::raft::HealthMonitor;
 use crate::raft::health::NodeReport;
@@ -191,12 +191,12 @@ impl Planner {
     /// because the moves to it would wait as long.
     fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
-        let roster = self.shared.members.borrow().clone();
+        let member_list = self.shared.members.borrow().clone();
         let view = &self.shared.view;
         let health = self.health.current();
         // A new node with a fault may stay in that phase for long, and replaces nobody.
         let can_take_over = |id: &Uuid| health.report(*id).is_some_and(NodeReport::is_healthy);
-        let mut joining = roster.members.iter().filter(|(_, entry)| entry.card.phase == Phase::Joining);
+        let mut joining = member_list.members.iter().filter(|(_, entry)| entry.metadata.phase == Phase::Joining);
         let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_replacement();
         // The controller may already have forgotten the node that was replaced.
         let replicas = &view.voters() | &view.learners();
@@ -264,9 +264,9 @@ impl Planner {
     fn wanted(&self, is_live: impl Fn(Uuid) -> bool, reserve: impl IntoIterator<Item = Uuid>) -> Wanted {
         let view = &self.shared.view;
         let layout = self.shared.layout();
-        let roster = self.shared.members.borrow().clone();
-        let zone = |id: Uuid| match roster.members.get(&id).filter(|entry| !entry.card.is_outdated()) {
-            Some(entry) => entry.card.zone.clone(),
+        let member_list = self.shared.members.borrow().clone();
+        let zone = |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.is_outdated()) {
+            Some(entry) => entry.metadata.zone.clone(),
             // Gossip may not know a node that is away. Its slots stay where they are.
             None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
         };

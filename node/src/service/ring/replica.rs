@@ -148,7 +148,7 @@ impl Replica {
             true => Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new }),
             false => {
                 self.set_has_ring(false).await?;
-                let aside = self.storage.set_ring_aside()?;
+                let aside = self.storage.quarantine_ring()?;
                 log::warn!(
                     "the cluster has forgotten this node's data of the ring, so the node moved it to {}",
                     aside.display()

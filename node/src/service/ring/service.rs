@@ -27,7 +27,7 @@ use super::shared::RingShared;
 use super::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
 use crate::members::context::Context;
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::model::ClusterVersion;
 use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
@@ -70,7 +70,7 @@ impl Ring {
         keyspace: Arc<Keyspace>,
         storage: Arc<Storage>,
         context: &Context,
-        members: watch::Receiver<Arc<Roster>>,
+        members: watch::Receiver<Arc<MemberList>>,
     ) -> RunningRing {
         let flags = &context.flags;
         let view = replication.view.clone();

@@ -13,7 +13,7 @@ use super::layouts::Layouts;
 use super::replica::Replica;
 use super::throttle::{Throttle, cost};
 use super::wire::{RingAnswer, RingCall, RingCalls};
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::model::ClusterVersion;
 use crate::raft::ClusterView;
 use crate::storage::ring::RingKey;
@@ -22,7 +22,7 @@ use crate::storage::ring::RingKey;
 pub(super) struct RingShared {
     pub(super) me: Uuid,
     pub(super) view: Arc<ClusterView>,
-    pub(super) members: watch::Receiver<Arc<Roster>>,
+    pub(super) members: watch::Receiver<Arc<MemberList>>,
     pub(super) calls: RingCalls,
     pub(super) layouts: Arc<Layouts>,
     pub(super) replica: Arc<Replica>,

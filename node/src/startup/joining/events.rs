@@ -5,7 +5,7 @@ use muster_cluster::swim::{self, Event};
 use tokio::sync::broadcast;
 
 use super::Joining;
-use crate::members::roster::Card;
+use crate::members::member_list::NodeMetadata;
 
 impl Joining {
     pub(super) async fn hear_events(&self, mut events: broadcast::Receiver<Event>) {
@@ -21,10 +21,10 @@ impl Joining {
     fn hear(&self, event: Event) {
         let me = self.replication.view.me();
         if let Event::Joined(member) | Event::Updated(member) = &event
-            && let Some(card) = Card::decode(&member.metadata)
-            && let Some(trouble) = card
+            && let Some(metadata) = NodeMetadata::decode(&member.metadata)
+            && let Some(trouble) = metadata
                 .told_of_another(self.replication.view.cluster_id(), &self.replication.view.replaced())
-                .or_else(|| card.outdated_warning())
+                .or_else(|| metadata.outdated_warning())
         {
             warn!("{trouble}");
         }
@@ -52,8 +52,8 @@ impl Joining {
 }
 
 fn name(member: &swim::Member) -> String {
-    match Card::decode(&member.metadata) {
-        Some(card) if !card.name.is_empty() => format!("{} ({})", card.name, member.id),
+    match NodeMetadata::decode(&member.metadata) {
+        Some(metadata) if !metadata.name.is_empty() => format!("{} ({})", metadata.name, member.id),
         _ => member.id.to_string(),
     }
 }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::members::roster::FounderVote;
+use crate::members::member_list::FounderVote;
 
 /// The nodes without a cluster that this node knows.
 #[derive(Debug)]

@@ -15,8 +15,8 @@ use uuid::Uuid;
 use super::Joining;
 use super::founder::{Electorate, Next};
 use crate::members::discovery::{Claims, Settled};
+use crate::members::member_list::{FounderVote, MemberList};
 use crate::members::restored::Restored;
-use crate::members::roster::{FounderVote, Roster};
 use crate::model::{Author, settings};
 use crate::startup::StartError;
 use crate::storage::in_place;
@@ -82,12 +82,12 @@ impl Joining {
         let joins = was_member || !self.context.flags.join.is_empty();
         // A leader may admit this node before the registries have chosen a founder.
         let mut joined = self.storage.follow_cluster_id();
-        let mut roster = self.gossip.members.clone();
+        let mut member_list = self.gossip.members.clone();
         let founder = async {
             // The cluster may be older than the registries. Gossip finds its members in a moment.
-            if joins && timeout(PEERS, roster.wait_for(|roster| lives(roster, None))).await.is_ok() {
+            if joins && timeout(PEERS, member_list.wait_for(|member_list| lives(member_list, None))).await.is_ok() {
                 info!("waiting for the cluster of a peer to let this node in, although the registries may not know it");
-                deserted(&mut roster, None).await;
+                deserted(&mut member_list, None).await;
             }
             loop {
                 match discovery.settle(self).await? {
@@ -98,7 +98,7 @@ impl Joining {
                         // record.
                         discovery.gone(cluster_id).await;
                         // Or the registries have lost their data, and the members cannot reach them.
-                        deserted(&mut roster, Some(cluster_id)).await;
+                        deserted(&mut member_list, Some(cluster_id)).await;
                         info!(
                             "the registries know cluster {cluster_id} no more; this node looks again for one to found \
                              or to join"
@@ -156,8 +156,8 @@ impl Joining {
         let mut members = self.gossip.members.clone();
         let mut named = vec![None; flags.join.len()];
         loop {
-            let roster = members.borrow_and_update().clone();
-            self.look_up(&mut named, &roster).await;
+            let member_list = members.borrow_and_update().clone();
+            self.look_up(&mut named, &member_list).await;
             let all: BTreeSet<Uuid> = named.iter().flatten().copied().chain([me]).collect();
             if flags.bootstrap_expect.is_none() && named.iter().all(|id| *id == Some(me)) {
                 return Err(StartError::Flag(format!(
@@ -166,19 +166,24 @@ impl Joining {
                     flags.join.join(",")
                 )));
             }
-            let others = roster.members.iter().filter(|(id, member)| **id != me && member.state.is_live());
+            let others = member_list.members.iter().filter(|(id, member)| **id != me && member.state.is_live());
             let silent = named.iter().filter(|id| id.is_none()).count();
             let together = u32::try_from(all.len() + silent).unwrap_or(u32::MAX);
             let electorate = Electorate {
                 me,
                 vote: FounderVote { expects: flags.bootstrap_expect.map_or(together, NonZeroU32::get), supports },
-                others: others.filter_map(|(id, member)| Some((*id, member.card.founder_vote?))).collect(),
-                restored: roster.members.iter().filter(|(_, it)| it.card.backup.is_some()).map(|(id, _)| *id).collect(),
+                others: others.filter_map(|(id, member)| Some((*id, member.metadata.founder_vote?))).collect(),
+                restored: member_list
+                    .members
+                    .iter()
+                    .filter(|(_, it)| it.metadata.backup.is_some())
+                    .map(|(id, _)| *id)
+                    .collect(),
                 needs_all: flags.bootstrap_expect.is_none(),
                 named: named.clone(),
             };
             self.gossip.own.send_if_modified(|own| own.founder_vote.replace(electorate.vote) != Some(electorate.vote));
-            if lives(&roster, None) {
+            if lives(&member_list, None) {
                 self.wait_for("waiting for the cluster of a peer to let this node in".to_owned());
             } else {
                 match electorate.next() {
@@ -199,9 +204,9 @@ impl Joining {
     }
 
     /// Updates the ids of the nodes at the addresses of `--join`. A node that has lost its disk has a new one.
-    async fn look_up(&self, named: &mut [Option<Uuid>], roster: &Roster) {
+    async fn look_up(&self, named: &mut [Option<Uuid>], member_list: &MemberList) {
         let me = self.gossip.cluster.id();
-        let lives = |id: Uuid| id == me || roster.members.get(&id).is_some_and(|member| member.state.is_live());
+        let lives = |id: Uuid| id == me || member_list.members.get(&id).is_some_and(|member| member.state.is_live());
         let found = join_all(self.context.flags.join.iter().map(|address| self.contact(address))).await;
         let alone = found.iter().filter(|contacts| contacts.len() == 1);
         let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
@@ -262,15 +267,15 @@ impl Joining {
 }
 
 /// Whether a live member belongs to this cluster, or to any.
-fn lives(roster: &Roster, cluster: Option<Uuid>) -> bool {
+fn lives(member_list: &MemberList, cluster: Option<Uuid>) -> bool {
     let is_of = |id: Uuid| cluster.is_none_or(|cluster| cluster == id);
-    roster.members.values().any(|member| member.state.is_live() && member.card.cluster_id.is_some_and(is_of))
+    member_list.members.values().any(|member| member.state.is_live() && member.metadata.cluster_id.is_some_and(is_of))
 }
 
 /// Waits until no live member does.
-async fn deserted(roster: &mut watch::Receiver<Arc<Roster>>, cluster: Option<Uuid>) {
+async fn deserted(member_list: &mut watch::Receiver<Arc<MemberList>>, cluster: Option<Uuid>) {
     // An error means that gossip has ended.
-    let _: Result<_, _> = roster.wait_for(|roster| !lives(roster, cluster)).await;
+    let _: Result<_, _> = member_list.wait_for(|member_list| !lives(member_list, cluster)).await;
 }
 
 impl Claims for Joining {
@@ -336,11 +341,11 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::members::roster::{Card, RosterEntry};
+    use crate::members::member_list::{MemberEntry, NodeMetadata};
 
-    fn roster(of: Uuid, state: MemberState) -> Arc<Roster> {
-        let entry = RosterEntry {
-            card: Card { cluster_id: Some(of), ..Card::default() },
+    fn member_list(of: Uuid, state: MemberState) -> Arc<MemberList> {
+        let entry = MemberEntry {
+            metadata: NodeMetadata { cluster_id: Some(of), ..NodeMetadata::default() },
             peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
             state,
             incarnation: 1,
@@ -349,24 +354,24 @@ mod tests {
             suspected_by: Vec::new(),
             duplicate: false,
         };
-        Arc::new(Roster { members: BTreeMap::from([(Uuid::from_u128(1), entry)]) })
+        Arc::new(MemberList { members: BTreeMap::from([(Uuid::from_u128(1), entry)]) })
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_live_members_is_deserted() {
         let one = Uuid::from_u128(7);
         let other = Uuid::from_u128(8);
-        let (says, mut seen) = watch::channel(roster(one, MemberState::Alive));
+        let (says, mut seen) = watch::channel(member_list(one, MemberState::Alive));
         let waited = timeout(Duration::from_secs(60), deserted(&mut seen, Some(one))).await;
         assert!(waited.is_err(), "one member is alive");
         let changes = async {
             sleep(Duration::from_secs(60)).await;
-            says.send_replace(roster(one, MemberState::Failed));
+            says.send_replace(member_list(one, MemberState::Failed));
         };
         let since = tokio::time::Instant::now();
         tokio::join!(deserted(&mut seen, Some(one)), changes);
         assert_eq!(since.elapsed().as_secs(), 60);
-        says.send_replace(roster(other, MemberState::Alive));
+        says.send_replace(member_list(other, MemberState::Alive));
         deserted(&mut seen, Some(one)).await;
         assert!(lives(&seen.borrow(), None) && !lives(&seen.borrow(), Some(one)));
     }

@@ -8,7 +8,7 @@ use muster_cluster::runtime::IncomingStream;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
-use crate::members::roster::Roster;
+use crate::members::member_list::MemberList;
 use crate::model::backup::BackupId;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
@@ -25,7 +25,7 @@ pub(super) struct PeerServices {
     pub(super) replication: Arc<Replication>,
     pub(super) ring: Arc<Ring>,
     pub(super) inspector: Arc<Inspector>,
-    pub(super) members: watch::Receiver<Arc<Roster>>,
+    pub(super) members: watch::Receiver<Arc<MemberList>>,
     /// The file that this node has restored, if it started without a cluster.
     pub(super) backup: Option<BackupId>,
 }
@@ -48,14 +48,15 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
 async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
     let PeerServices { storage, replication, ring, inspector, mut members, backup } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
-    let why_refused = |roster: &Roster| replication.view.why_too_old(from, &roster.members.get(&from)?.card);
+    let why_refused =
+        |member_list: &MemberList| replication.view.why_too_old(from, &member_list.members.get(&from)?.metadata);
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
         return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
     }
     // The leader of a cluster admits a new node by connecting to it.
     let has_other_data =
-        backup.is_some() && members.borrow().members.get(&from).and_then(|it| it.card.backup) != backup;
+        backup.is_some() && members.borrow().members.get(&from).and_then(|it| it.metadata.backup) != backup;
     let joined = match (storage.cluster_id(), hello.cluster_id) {
         (None, Some(_)) if has_other_data => {
             let why = "it was restored from a backup, and joins only a cluster that was restored from the same file";
@@ -79,7 +80,7 @@ async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStr
         }
     };
     // A peer may connect before gossip has brought its card.
-    let is_refused = async { members.wait_for(|roster| why_refused(roster).is_some()).await.is_ok() };
+    let is_refused = async { members.wait_for(|member_list| why_refused(member_list).is_some()).await.is_ok() };
     tokio::select! {
         biased;
         served = serving => served,

@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::Joining;
+use crate::members::member_list::MemberList;
 use crate::members::restored::Restored;
-use crate::members::roster::Roster;
 
 /// How long a name may take to resolve.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,12 +58,12 @@ impl Joining {
     /// Explains why this node must not bootstrap a cluster now, or support a node that would.
     pub(super) async fn find_obstacle(&self) -> Option<String> {
         let contacts = self.contact_seeds().await;
-        let roster = self.gossip.members.borrow().clone();
-        if let Some(conflict) = self.context.restored.as_ref().and_then(|own| conflict(own, &roster, &contacts)) {
+        let member_list = self.gossip.members.borrow().clone();
+        if let Some(conflict) = self.context.restored.as_ref().and_then(|own| conflict(own, &member_list, &contacts)) {
             return Some(conflict.to_string());
         }
         for Contact { address, id, cluster_id } in contacts {
-            if !roster.members.contains_key(&id) {
+            if !member_list.members.contains_key(&id) {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
             if let Some(cluster) = cluster_id {
@@ -71,7 +71,7 @@ impl Joining {
                     "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
                 ));
             }
-            if !roster.members.contains_key(&id) {
+            if !member_list.members.contains_key(&id) {
                 return Some(format!("waiting for gossip from the node at {address}"));
             }
         }
@@ -83,10 +83,13 @@ impl Joining {
         if self.context.restored.is_some() {
             return None;
         }
-        let roster = self.gossip.members.borrow();
-        let mut live = roster.members.values().filter(|member| member.state.is_live());
-        let restored = live.find(|member| member.card.waiting_backup().is_some())?;
-        Some(format!("waiting for {}, which was restored from a backup, to bootstrap the cluster", restored.card.name))
+        let member_list = self.gossip.members.borrow();
+        let mut live = member_list.members.values().filter(|member| member.state.is_live());
+        let restored = live.find(|member| member.metadata.waiting_backup().is_some())?;
+        Some(format!(
+            "waiting for {}, which was restored from a backup, to bootstrap the cluster",
+            restored.metadata.name
+        ))
     }
 
     /// Waits until this restored node finds a conflict. Never returns on any other node.
@@ -121,7 +124,7 @@ impl Joining {
     async fn contact_seeds(&self) -> Vec<Contact> {
         let mut names = BTreeSet::from_iter(self.context.seeds().await);
         for member in self.gossip.members.borrow().members.values() {
-            if member.state.is_live() && member.card.cluster_id.is_some() {
+            if member.state.is_live() && member.metadata.cluster_id.is_some() {
                 names.insert(member.peer.to_string());
             }
         }
@@ -139,21 +142,21 @@ impl Joining {
     }
 }
 
-fn conflict(own: &Restored, roster: &Roster, contacts: &[Contact]) -> Option<Conflict> {
+fn conflict(own: &Restored, member_list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
     // This conflict is permanent, so it needs a direct response. Gossip takes a dead node for alive for some seconds.
     for contact in contacts {
         if let Some(cluster) = contact.cluster_id.filter(|cluster| own.predecessors.contains(cluster)) {
             return Some(Conflict::Predecessor { cluster, address: contact.address });
         }
     }
-    let live = roster.members.values().filter(|member| member.state.is_live());
+    let live = member_list.members.values().filter(|member| member.state.is_live());
     let (members, waiting): (Vec<_>, Vec<_>) =
-        live.map(|member| &member.card).partition(|card| card.cluster_id.is_some());
+        live.map(|member| &member.metadata).partition(|metadata| metadata.cluster_id.is_some());
     // A member names the backup only once it has the data, so one member with the right backup suffices.
     if let Some(member) = members.first() {
-        let has_same_data = members.iter().any(|card| card.backup == Some(own.backup));
+        let has_same_data = members.iter().any(|metadata| metadata.backup == Some(own.backup));
         return if has_same_data { None } else { Some(Conflict::OtherCluster(member.name.clone())) };
     }
-    let other = waiting.iter().find(|card| !card.would_join(Some(own.backup)))?;
+    let other = waiting.iter().find(|metadata| !metadata.would_join(Some(own.backup)))?;
     Some(Conflict::OtherBackup(other.name.clone()))
 }

@@ -31,7 +31,7 @@ use uuid::Uuid;
 
 use crate::flags::Recover;
 use crate::members::identity::{Identity, IdentityError};
-use crate::members::set_aside;
+use crate::members::quarantine;
 use crate::raft::offline::{self, DiskContents};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
@@ -122,7 +122,7 @@ pub fn run(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
         Ok(false) => return Err(RecoveryError::NoData(dir.to_owned())),
         Err(cause) => return Err(RecoveryError::Io { path: dir.to_owned(), cause }),
     }
-    if set_aside::is_unfinished(dir) {
+    if quarantine::is_unfinished(dir) {
         return Err(RecoveryError::BeingSetAside(dir.to_owned()));
     }
     if is_unfinished(dir) {

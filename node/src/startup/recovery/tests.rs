@@ -50,7 +50,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
                 let stored = StoredMembership::new(Some(LogId::new_term_index(position.term, index)), membership);
                 StateChange::Membership(postcard::to_stdvec(&stored).unwrap().into())
             }
-            Payload::Normal(command) => StateChange::Writes { stamp_ms: 0, writes: command.writes },
+            Payload::Normal(command) => StateChange::Writes { log_time_ms: 0, writes: command.writes },
             Payload::Blank => StateChange::Nothing,
         };
         if index <= 8 {

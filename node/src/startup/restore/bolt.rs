@@ -37,7 +37,7 @@ impl<F: Read + Seek> Bolt<F> {
         let page_size = number(&first, UNIT + 8, 4)?;
         let metas = [read(&mut file, page_size, 5 * UNIT as u64)?, first];
         let is_valid = |meta: &&Bytes| number(meta, 72, 8).is_ok_and(|sum| sum == fnv(&meta[UNIT..72]));
-        let newest = metas.iter().filter(is_valid).max_by_key(|meta| number(meta, 64, 8).ok()).ok_or_else(damaged)?;
+        let newest = metas.iter().filter(is_valid).max_by_key(|meta| number(meta, 64, 8).ok()).ok_or_else(corrupt)?;
         Ok(Some(Self { file, page_size, root: newest.slice(2 * UNIT..3 * UNIT) }))
     }
 
@@ -56,7 +56,7 @@ impl<F: Read + Seek> Bolt<F> {
         let mut seen = HashSet::new();
         while let Some(id) = open.pop() {
             // A damaged file may have a cycle.
-            seen.insert(id).then_some(()).ok_or_else(damaged)?;
+            seen.insert(id).then_some(()).ok_or_else(corrupt)?;
             let page = if id == 0 { part(bucket, UNIT, bucket.len().saturating_sub(UNIT))? } else { self.page(id)? };
             let elements = (1..=number(&page, 10, 2)? as usize).map(|nth| nth * UNIT);
             match number(&page, 8, 2)? {
@@ -70,14 +70,14 @@ impl<F: Read + Seek> Bolt<F> {
                         visit(part(&page, start, key)?, part(&page, start + key, value)?)?;
                     }
                 }
-                _ => return Err(damaged()),
+                _ => return Err(corrupt()),
             }
         }
         Ok(())
     }
 
     fn page(&mut self, id: u64) -> io::Result<Bytes> {
-        let start = id.checked_mul(self.page_size).ok_or_else(damaged)?;
+        let start = id.checked_mul(self.page_size).ok_or_else(corrupt)?;
         let first = read(&mut self.file, start, self.page_size)?;
         match number(&first, 12, 4)? {
             0 => Ok(first),
@@ -95,11 +95,11 @@ fn read(file: &mut (impl Read + Seek), start: u64, length: u64) -> io::Result<By
 }
 
 fn part(bytes: &Bytes, start: usize, length: usize) -> io::Result<Bytes> {
-    bytes.get(start..start + length).map(|_| bytes.slice(start..start + length)).ok_or_else(damaged)
+    bytes.get(start..start + length).map(|_| bytes.slice(start..start + length)).ok_or_else(corrupt)
 }
 
 fn number(bytes: &[u8], start: usize, length: usize) -> io::Result<u64> {
-    let digits = bytes.get(start..start + length).ok_or_else(damaged)?;
+    let digits = bytes.get(start..start + length).ok_or_else(corrupt)?;
     Ok(digits.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
@@ -108,6 +108,6 @@ pub(super) fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-fn damaged() -> io::Error {
+fn corrupt() -> io::Error {
     io::Error::other("a page in it is damaged")
 }

@@ -68,7 +68,7 @@ fn create_layout(storage: &Storage, outlook: &Outlook) -> Result<Arc<Layout>, Bo
     let change = plan::next_change(&empty, outlook).ok_or("the new ring has no layout")?;
     let writes = [ClusterOperation::ChangeLayout { change }.into()].into();
     let position = Position { index: LOADED.index + 1, ..LOADED };
-    storage.state().apply(&[StateEntry { position, change: StateChange::Writes { stamp_ms: 0, writes } }])?;
+    storage.state().apply(&[StateEntry { position, change: StateChange::Writes { log_time_ms: 0, writes } }])?;
     storage.state().persist()?;
     Ok(storage.state().layout().borrow().clone())
 }

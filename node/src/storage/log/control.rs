@@ -109,7 +109,7 @@ impl Control {
         let marks = newer(path, &bytes, [2, 3], "the marks")?;
         let contents = Contents {
             vote: Some(vote.content.clone()).filter(|vote| !vote.is_empty()),
-            marks: postcard::from_bytes(&marks.content).map_err(|_| damaged(path, "the marks", 2 * SLOT))?,
+            marks: postcard::from_bytes(&marks.content).map_err(|_| corrupt(path, "the marks", 2 * SLOT))?,
         };
         let vote_sequence = vote.sequence;
         let marks_sequence = marks.sequence;
@@ -211,11 +211,11 @@ fn newer(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<Newes
             }
         }
     }
-    best.ok_or_else(|| damaged(path, what, slots[0] * SLOT))
+    best.ok_or_else(|| corrupt(path, what, slots[0] * SLOT))
 }
 
-fn damaged(path: &Path, what: &str, offset: u64) -> OpenError {
-    OpenError::damaged(path, offset, &format!("both copies of {what} are damaged"))
+fn corrupt(path: &Path, what: &str, offset: u64) -> OpenError {
+    OpenError::corrupt(path, offset, &format!("both copies of {what} are damaged"))
 }
 
 pub(super) enum Slot {

@@ -109,7 +109,7 @@ pub enum LogError {
     Poisoned(String),
     /// A record on disk cannot be read.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The entries would leave a gap, or one is too long. Nothing was written.
     #[error("{0}")]
     Refused(String),
@@ -171,7 +171,7 @@ impl Log {
             let marks = Marks { first_generation: 1, ..Marks::default() };
             let found = recovery::recover(dir, &marks, segment_bytes)?;
             if found.index.current().is_some() {
-                return Err(OpenError::damaged(&path, 0, "the file is missing, but there are segments of a log"));
+                return Err(OpenError::corrupt(&path, 0, "the file is missing, but there are segments of a log"));
             }
             (Control::create(&path, marks)?, control::Contents { vote: None, marks })
         };
@@ -303,11 +303,11 @@ impl Log {
             match read_all(&extents, waiting, limit) {
                 // The segment was recycled during the read.
                 Err(_) if self.shared.state.lock().index.purged() != purged => {}
-                Err(ReadFailure::Io(message)) => return Err(LogError::Damaged(message)),
+                Err(ReadFailure::Io(message)) => return Err(LogError::Corrupt(message)),
                 Err(ReadFailure::Corrupt { path, generation, offset }) => {
                     let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
                     let error = self.corruption.report(Subject::LogRecord { generation, offset }, &path, &reason);
-                    return Err(LogError::Damaged(error.0));
+                    return Err(LogError::Corrupt(error.0));
                 }
                 Ok(records) => return Ok(records),
             }

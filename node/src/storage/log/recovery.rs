@@ -62,7 +62,7 @@ pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered,
             SegmentStart::Header(..) | SegmentStart::Blank if length == size => spares.push(Arc::new(file)),
             SegmentStart::Header(..) | SegmentStart::Blank => misfits.push(path),
             SegmentStart::Newer(version) => return Err(OpenError::newer(&path, version)),
-            SegmentStart::Damaged => return Err(OpenError::damaged(&path, 0, "the segment's header is damaged")),
+            SegmentStart::Corrupt => return Err(OpenError::corrupt(&path, 0, "the segment's header is damaged")),
         }
     }
     live.sort_by_key(|candidate| candidate.header.brand.generation);
@@ -81,7 +81,7 @@ pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered,
             live.last().map_or((dir, 0), |last| (last.file.path.as_path(), index.current().map_or(0, |s| s.end)));
         let found = index.last().map_or_else(|| "empty".to_owned(), |last| format!("at entry {}", last.index));
         let what = format!("entry {} was committed, but the log ends {found}", committed.index);
-        return Err(OpenError::damaged(path, end, &what));
+        return Err(OpenError::corrupt(path, end, &what));
     }
     Ok(Recovered { index, spares, misfits, checksum, highest_file })
 }
@@ -116,7 +116,7 @@ fn check_generations(dir: &Path, live: &[Candidate], marks: &Marks) -> Result<()
 }
 
 fn missing(dir: &Path, generation: u64) -> OpenError {
-    OpenError::damaged(dir, 0, &format!("the log's segment of generation {generation} is missing"))
+    OpenError::corrupt(dir, 0, &format!("the log's segment of generation {generation} is missing"))
 }
 
 /// Reads one segment into the index. Returns the checksum of its last record.
@@ -140,7 +140,7 @@ fn scan(candidate: &Candidate, next: Option<(u64, u32)>, marks: &Marks, index: &
             Kind::Entry => {
                 if !Index::may_follow(index.last(), index.is_empty(), position.index) {
                     let what = format!("entry {} does not follow the one before it", position.index);
-                    return Err(OpenError::damaged(path, at as u64, &what));
+                    return Err(OpenError::corrupt(path, at as u64, &what));
                 }
                 index.push(position, at as u64);
             }
@@ -152,7 +152,7 @@ fn scan(candidate: &Candidate, next: Option<(u64, u32)>, marks: &Marks, index: &
     index.set_end(at as u64);
     match next {
         Some(expected) if expected == (at as u64, chain) => Ok(chain),
-        Some(_) => Err(OpenError::damaged(path, at as u64, "a record is damaged, and the next segment has newer ones")),
+        Some(_) => Err(OpenError::corrupt(path, at as u64, "a record is damaged, and the next segment has newer ones")),
         None => {
             let last = index.last().filter(|_| !index.is_empty()).map(|last| last.index);
             check_tail(candidate, &bytes, synced.clamp(START as usize, at)..at, last, marks)?;
@@ -178,11 +178,11 @@ fn check_tail(
             "a record is damaged or gone that had been synced (the log was synced up to byte {})",
             marks.flushed.1
         );
-        return Err(OpenError::damaged(path, at as u64, &what));
+        return Err(OpenError::corrupt(path, at as u64, &what));
     }
     let behind = behind(bytes, at, header.brand, last);
     if behind == Behind::Later {
-        return Err(OpenError::damaged(path, at as u64, "a record is damaged, and good newer ones follow it"));
+        return Err(OpenError::corrupt(path, at as u64, "a record is damaged, and good newer ones follow it"));
     }
     let mut torn =
         behind == Behind::SameGroup || record::resembles(bytes.get(at..).unwrap_or_default(), header.brand.generation);

@@ -50,7 +50,7 @@ pub(super) enum SegmentStart {
     /// A header of a newer release, with its version.
     Newer(u16),
     /// Neither a valid header nor zeros.
-    Damaged,
+    Corrupt,
 }
 
 impl Header {
@@ -75,16 +75,16 @@ impl Header {
         if bytes.iter().take(HEADER).all(|&byte| byte == 0) {
             return SegmentStart::Blank;
         }
-        let Some(bytes) = bytes.get(..HEADER) else { return SegmentStart::Damaged };
+        let Some(bytes) = bytes.get(..HEADER) else { return SegmentStart::Corrupt };
         let expected = u32_at(bytes, 12);
         if &bytes[..8] != MAGIC || checksum(bytes) != expected {
-            return SegmentStart::Damaged;
+            return SegmentStart::Corrupt;
         }
         let salt = match u16::from_le_bytes([bytes[8], bytes[9]]) {
             UNSALTED => 0,
             VERSION => match u64_at(bytes, 44) {
                 salt if salt != 0 && salt >> SALT_BITS == 0 => salt,
-                _ => return SegmentStart::Damaged,
+                _ => return SegmentStart::Corrupt,
             },
             newer => return SegmentStart::Newer(newer),
         };
@@ -124,7 +124,7 @@ mod tests {
             for bit in 0..HEADER * 8 {
                 let mut flipped = bytes;
                 flipped[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(Header::parse(&flipped), SegmentStart::Damaged, "bit {bit}");
+                assert_eq!(Header::parse(&flipped), SegmentStart::Corrupt, "bit {bit}");
             }
         }
         assert_eq!(Header::parse(&[0; HEADER]), SegmentStart::Blank);

@@ -128,20 +128,20 @@ impl StoreShared {
         let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         let applied = applied(&self.generation)?.position;
         let bounds = self.log.bounds();
-        let damaged = |what| StateError(format!("{}: {what}", self.dir.join("log").display()));
+        let corrupt = |what| StateError(format!("{}: {what}", self.dir.join("log").display()));
         if !(after(bounds.purged)..=after(bounds.last)).contains(&after(applied)) {
-            return Err(damaged("the log does not continue the state"));
+            return Err(corrupt("the log does not continue the state"));
         }
         self.generation.engine()?.begin_at(applied);
         let mut waiting = self.waiting.lock();
         waiting.next = after(bounds.purged);
         while waiting.next < after(bounds.last) {
             let entries = self.log.read(waiting.next, after(bounds.last), REPLAYED).map_err(failed)?;
-            waiting.next = entries.last().ok_or_else(|| damaged("an entry is missing"))?.position.index + 1;
+            waiting.next = entries.last().ok_or_else(|| corrupt("an entry is missing"))?.position.index + 1;
             let mut records = Vec::new();
             for LogEntry { position, payload } in entries {
                 let (key, record): (Bytes, Record) =
-                    postcard::from_bytes(&payload).map_err(|_| damaged("an entry cannot be read"))?;
+                    postcard::from_bytes(&payload).map_err(|_| corrupt("an entry cannot be read"))?;
                 waiting.recent.note(&record, self.recalls_since.elapsed());
                 if position.index >= after(applied) {
                     let key = RingKey(key);

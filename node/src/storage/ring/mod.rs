@@ -202,7 +202,7 @@ impl RingStore {
             failure,
             _in_use: in_use,
         };
-        shared.replay().map_err(|error| OpenError::Damaged(error.0))?;
+        shared.replay().map_err(|error| OpenError::Corrupt(error.0))?;
         let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);

@@ -44,7 +44,7 @@ pub(super) enum Frame<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("a frame is cut short or its checksum is wrong")]
-    Damaged,
+    Corrupt,
     #[error("frame {found} came where {expected} was expected")]
     OutOfOrder { expected: u64, found: u64 },
     #[error("a frame's content makes no sense")]
@@ -116,7 +116,7 @@ pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> 
         || u32_at(bytes, 0) as usize != bytes.len() - 8
         || crc32fast::hash(&bytes[8..]) != u32_at(bytes, 4)
     {
-        return Err(FrameError::Damaged);
+        return Err(FrameError::Corrupt);
     }
     let found = u64_at(bytes, 8);
     if found != number {
@@ -186,10 +186,10 @@ mod tests {
         for bit in 0..frame.len() * 8 {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(parse(&flipped, 0), Err(FrameError::Damaged), "bit {bit}");
+            assert_eq!(parse(&flipped, 0), Err(FrameError::Corrupt), "bit {bit}");
         }
         for length in 0..frame.len() {
-            assert_eq!(parse(&frame[..length], 0), Err(FrameError::Damaged));
+            assert_eq!(parse(&frame[..length], 0), Err(FrameError::Corrupt));
         }
     }
 }

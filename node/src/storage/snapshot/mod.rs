@@ -178,7 +178,7 @@ impl SnapshotView {
         self.generation.check_not_dropped().map_err(|error| StateError(error.to_string()))?;
         let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
         let history =
-            self.history.as_ref().map(|history| start(history).ok_or_else(StateError::damaged_history)).transpose()?;
+            self.history.as_ref().map(|history| start(history).ok_or_else(StateError::corrupt_history)).transpose()?;
         let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
         let (events, first) = history.clone().unwrap_or_default();
         let values =
@@ -268,8 +268,8 @@ impl SnapshotReader {
             return Ok(None);
         };
         let start = *next;
-        let bytes = events.read(next.address, FRAME)?.ok_or_else(StateError::damaged_history)?;
-        let last = records(&bytes, start.address).last().flatten().ok_or_else(StateError::damaged_history)?;
+        let bytes = events.read(next.address, FRAME)?.ok_or_else(StateError::corrupt_history)?;
+        let last = records(&bytes, start.address).last().flatten().ok_or_else(StateError::corrupt_history)?;
         *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
         self.bytes += bytes.len() as u64;
         Ok(Some(frame::events(self.frames, start, &bytes)))

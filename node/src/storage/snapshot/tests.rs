@@ -23,7 +23,7 @@ fn put(key: String, value: Vec<u8>) -> Write {
 fn fill(state: &State, index: u64, count: usize) {
     let writes: Vec<_> =
         (0..count).map(|at| put(format!("{at:06}"), format!("{index} {at}").repeat(20).into_bytes())).collect();
-    let change = StateChange::Writes { stamp_ms: 0, writes: writes.into() };
+    let change = StateChange::Writes { log_time_ms: 0, writes: writes.into() };
     state.apply(&[StateEntry { position: Position { term: 1, index }, change }]).unwrap();
 }
 

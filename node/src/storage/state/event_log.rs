@@ -121,13 +121,13 @@ impl EventLog {
         let mut contents = Contents { segments, written: history.end, end: history.end, ..Contents::default() };
         let compacted = contents.split_before(history.oldest_event());
         if contents.find(history.oldest_event()).is_none() {
-            return Err(OpenError::damaged(&self.dir, 0, "the oldest segment of the history is missing"));
+            return Err(OpenError::corrupt(&self.dir, 0, "the oldest segment of the history is missing"));
         }
         for (at, segment) in contents.segments.iter().enumerate() {
             let length = fs::metadata(&segment.path).map_err(io)?.len();
             let expected = contents.end_of(at) - segment.start.address;
             if length < expected {
-                return Err(OpenError::damaged(
+                return Err(OpenError::corrupt(
                     &segment.path,
                     length,
                     "it is cut short, or the next segment is missing",
@@ -308,7 +308,7 @@ impl EventLog {
     }
 
     /// An error for a record that is not valid.
-    pub(super) fn damaged(&self, address: u64) -> StateError {
+    pub(super) fn corrupt(&self, address: u64) -> StateError {
         corruption::error(&self.dir, &format!("there is no event at address {address}"))
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     let part = Part { index: 8, writes: 1, deleted: 300, path: vec![true], ..Part::default() };
     let position = Some(Position { term: 2, index: 9 });
     let applied =
-        Applied { position, revision: 7, stamp_ms: 1_000, part: Some(part), history: Some(Default::default()) };
+        Applied { position, revision: 7, log_time_ms: 1_000, part: Some(part), history: Some(Default::default()) };
     let outcomes = vec![Outcome::Put { revision: 7, created: true }, Outcome::IdempotencyMismatch];
     vec![
         rows::encode_value(plain, None, b"value").to_vec(),
@@ -116,7 +116,7 @@ pub(crate) fn engine_samples() -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
     let state = State::open(dir.path(), 1 << 20).unwrap();
     let writes = vec![Operation::from(Put::new("key", "value")).into()].into();
-    let change = StateChange::Writes { stamp_ms: 1, writes };
+    let change = StateChange::Writes { log_time_ms: 1, writes };
     state.apply(&[StateEntry { position: Position { term: 1, index: 1 }, change }]).unwrap();
     drop(state);
     let engine = dir.path().join("1");

@@ -51,7 +51,7 @@ impl Generation {
             Ok(text) => Some(
                 text.trim()
                     .parse::<u64>()
-                    .map_err(|_| OpenError::damaged(&path, 0, "the file does not hold a number"))?,
+                    .map_err(|_| OpenError::corrupt(&path, 0, "the file does not hold a number"))?,
             ),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(OpenError::io("read", &path, error)),
@@ -62,7 +62,7 @@ impl Generation {
                 let old = dir.join(OLD_TABLES);
                 let tables = if exists(&old)? { old } else { dir };
                 if exists(&tables.join("current"))? && !is_empty(&Self::open(tables, other, cache_bytes)?)? {
-                    return Err(OpenError::damaged(&path, 0, "it is missing, but the state that it named is there"));
+                    return Err(OpenError::corrupt(&path, 0, "it is missing, but the state that it named is there"));
                 }
             }
             remove_others(state_dir, None)?;
@@ -73,7 +73,7 @@ impl Generation {
         let number = adopt_tables(state_dir, number)?;
         let dir = state_dir.join(number.to_string());
         if !exists(&dir)? {
-            return Err(OpenError::damaged(&dir, 0, "the directory is missing"));
+            return Err(OpenError::corrupt(&dir, 0, "the directory is missing"));
         }
         // Others are removed only after that, since `current` may be damaged.
         let current = Self::open(dir, number, cache_bytes)?;
@@ -100,10 +100,10 @@ impl Generation {
         let engine = quietly(|| Engine::open(&dir, cache_bytes)).map_err(|error| match error {
             lsm_tree::Error::InvalidVersion(version) => OpenError::newer(&dir, version.into()),
             lsm_tree::Error::Io(error) => OpenError::io("open", &dir, error),
-            other => OpenError::damaged(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
+            other => OpenError::corrupt(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
         })?;
         engine.open_values()?;
-        let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Damaged(error.0))?.is_some();
+        let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Corrupt(error.0))?.is_some();
         Ok(Self {
             number,
             dir,
@@ -202,7 +202,7 @@ pub(in crate::storage) fn check_old_tables(state_dir: &Path, purged: Option<Posi
              start this release",
             state_dir.display()
         ))),
-        Err(error) => Err(OpenError::Damaged(error.0)),
+        Err(error) => Err(OpenError::Corrupt(error.0)),
     }
 }
 

@@ -109,7 +109,7 @@ impl State {
                 piece.to.at = end;
             }
             for record in records(&bytes, address) {
-                let record = record.ok_or_else(|| log.damaged(address))?;
+                let record = record.ok_or_else(|| log.corrupt(address))?;
                 if record.at >= end {
                     piece.to.at = end;
                     break;

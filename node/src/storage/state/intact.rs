@@ -52,7 +52,7 @@ pub(super) fn check_list(engine: &Path) -> Result<(), OpenError> {
     let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
     match (read(&path)?, rest) {
         (Some(list), [sum @ .., 0]) if xxh3_128(&list).to_le_bytes() != *sum => {
-            Err(OpenError::damaged(&path, 0, "the list of tables does not fit its checksum in `current`"))
+            Err(OpenError::corrupt(&path, 0, "the list of tables does not fit its checksum in `current`"))
         }
         _ => Ok(()),
     }
@@ -74,7 +74,7 @@ fn check_contents(path: &Path) -> io::Result<Result<(), OpenError>> {
     file.read_exact_at(&mut head, begin)?;
     match head {
         [b'T', b'O', b'C', b'!', count @ ..] if u64::from(u32::from_le_bytes(count)) > room / CONTENTS_ENTRY => {
-            Ok(Err(OpenError::damaged(path, begin, "its table of contents is shorter than it says")))
+            Ok(Err(OpenError::corrupt(path, begin, "its table of contents is shorter than it says")))
         }
         _ => Ok(Ok(())),
     }

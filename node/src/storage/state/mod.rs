@@ -111,7 +111,7 @@ pub struct Progress {
     /// The revision of the last write.
     pub revision: u64,
     /// The highest stamp of an applied entry, in milliseconds; 0: none had one.
-    pub stamp_ms: u64,
+    pub log_time_ms: u64,
     /// The extent of the history; `None` before it has begun.
     pub history: Option<History>,
     /// The keys were dropped to make room for a snapshot, which has not been installed yet.
@@ -124,7 +124,7 @@ pub struct Progress {
 pub struct StateError(pub String);
 
 impl StateError {
-    pub(super) fn damaged_history() -> Self {
+    pub(super) fn corrupt_history() -> Self {
         Self(format!("the history of this node is inconsistent; {ASK_DOCTOR}"))
     }
 }
@@ -160,7 +160,7 @@ pub enum StateChange {
     /// Writes, in order, stamped by the leader that proposed them.
     Writes {
         /// In milliseconds.
-        stamp_ms: u64,
+        log_time_ms: u64,
         /// In this order.
         writes: Arc<[Write]>,
     },
@@ -183,14 +183,14 @@ impl State {
         let generation = Generation::open_current(dir, cache_bytes)?;
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
-        let damaged = |error: StateError| OpenError::Damaged(error.0);
-        let applied = applied(&generation).map_err(damaged)?;
-        let engine = generation.engine().map_err(damaged)?;
+        let corrupt = |error: StateError| OpenError::Corrupt(error.0);
+        let applied = applied(&generation).map_err(corrupt)?;
+        let engine = generation.engine().map_err(corrupt)?;
         engine.begin_at(applied.position);
         engine.events().open(applied.history.unwrap_or_default())?;
-        let lessor = read::lessor(&generation).map_err(damaged)?;
-        let sessions = Sessions::load(&generation).map_err(damaged)?;
-        let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(damaged)?;
+        let lessor = read::lessor(&generation).map_err(corrupt)?;
+        let sessions = Sessions::load(&generation).map_err(corrupt)?;
+        let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(corrupt)?;
         engine.values().allow_formats_of(ClusterVersion::of(&configuration));
         let progress = publishable(&applied, generation.is_dropped);
         Ok(Self {
@@ -327,17 +327,17 @@ impl State {
     }
 
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. The store is then
-    /// at `revision`, and all leases start at `stamp_ms`. Blocks.
+    /// at `revision`, and all leases start at `log_time_ms`. Blocks.
     pub fn load(
         &self,
         position: Position,
         revision: u64,
-        stamp_ms: u64,
+        log_time_ms: u64,
         items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let mut applier = self.applier()?;
         let generation = self.generation();
-        applier.applied = Applied { revision, stamp_ms, ..Applied::at(position) };
+        applier.applied = Applied { revision, log_time_ms, ..Applied::at(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
         // The first leader raises the version further, unless the nodes hold it.
         batch.raise_version(ClusterVersion::PREVIOUS)?;
@@ -584,7 +584,7 @@ fn publishable(applied: &Applied, is_dropped: bool) -> Progress {
     Progress {
         applied: applied.position,
         revision: applied.revision,
-        stamp_ms: applied.stamp_ms,
+        log_time_ms: applied.log_time_ms,
         history: applied.history,
         is_dropped,
     }

@@ -409,7 +409,7 @@ impl Reader {
         let events = self.generation.engine()?.events();
         let bytes =
             events.read(address, ONE_EVENT)?.ok_or_else(|| Rejection::Compacted { oldest: events.retired() })?;
-        let record = Record::parse(&bytes, address).ok_or_else(|| events.damaged(address))?;
+        let record = Record::parse(&bytes, address).ok_or_else(|| events.corrupt(address))?;
         Ok((bytes.slice_ref(record.row), bytes.slice_ref(record.previous)))
     }
 }

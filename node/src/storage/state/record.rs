@@ -79,7 +79,7 @@ impl<'a> Record<'a> {
     /// The event. It shares `bytes`, from which this record was parsed. Blocks if it has a stub.
     pub(super) fn event(&self, bytes: &Bytes, values: &Values) -> Result<Event, StateError> {
         let parse =
-            |row| rows::parse_row(&values.resolve(bytes.slice_ref(row))?).ok_or_else(StateError::damaged_history);
+            |row| rows::parse_row(&values.resolve(bytes.slice_ref(row))?).ok_or_else(StateError::corrupt_history);
         Ok(Event {
             at: self.at,
             key: bytes.slice_ref(self.key),

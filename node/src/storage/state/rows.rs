@@ -73,7 +73,7 @@ pub(in crate::storage) struct Applied {
     pub(in crate::storage) position: Option<Position>,
     pub(super) revision: u64,
     /// The highest stamp of an entry.
-    pub(super) stamp_ms: u64,
+    pub(super) log_time_ms: u64,
     /// The applied part of the next entry.
     pub(super) part: Option<Part>,
     /// `None` until the log begins the history. Earlier entries change the state exactly as they did in release 3.0.
@@ -162,10 +162,10 @@ pub(super) fn parse_applied(row: &[u8]) -> Option<Applied> {
     /// Up to release 3.0. Only a prefix delete was applied in part.
     type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
-        let (position, revision, stamp_ms, part): Old = postcard::from_bytes(row).ok()?;
+        let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
         let part =
             part.map(|(index, writes, deleted)| Part { index, writes, deleted, events: deleted, ..Part::default() });
-        Some(Applied { position, revision, stamp_ms, part, history: None })
+        Some(Applied { position, revision, log_time_ms, part, history: None })
     })
 }
 
@@ -176,7 +176,7 @@ pub(super) struct Lease {
     /// The index of the entry that granted or last renewed it.
     pub(super) index: u64,
     /// The stamp of that entry.
-    pub(super) stamp_ms: u64,
+    pub(super) log_time_ms: u64,
     /// A put with a TTL created it. It ends when that key is replaced or deleted.
     pub(super) is_of_a_key: bool,
     pub(super) keys: Leased,
@@ -185,7 +185,7 @@ pub(super) struct Lease {
 impl Lease {
     /// Its timer, started now.
     pub(super) fn timer(&self) -> Timer {
-        Timer::new(Duration::from_millis(self.ttl_ms), self.is_of_a_key, self.stamp_ms, Instant::now())
+        Timer::new(Duration::from_millis(self.ttl_ms), self.is_of_a_key, self.log_time_ms, Instant::now())
     }
 }
 
@@ -260,10 +260,10 @@ pub(super) fn range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<V
 /// The row that sorts an idempotency key by the stamp of its write. The key is forgotten [`REMEMBERED_MS`] later.
 ///
 /// [`REMEMBERED_MS`]: crate::model::idempotency::REMEMBERED_MS
-pub(super) fn expiry_row(stamp_ms: u64, key: &str) -> Vec<u8> {
+pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(9 + key.len());
     row.push(EXPIRY);
-    row.extend_from_slice(&stamp_ms.to_be_bytes());
+    row.extend_from_slice(&log_time_ms.to_be_bytes());
     row.extend_from_slice(key.as_bytes());
     row
 }

@@ -61,7 +61,7 @@ impl Sessions {
                 || StateError(format!("{}: a session cannot be read; {ASK_DOCTOR}", generation.dir.display()));
             let (id, at) = rows::parse_session_row(&row).ok_or_else(unreadable)?;
             let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
-            let (settled_below, stamp_ms, outcomes) = start;
+            let (settled_below, log_time_ms, outcomes) = start;
             let (owner, digests) = match end {
                 [] => RowEnd::default(),
                 end => postcard::from_bytes(end).map_err(|_| unreadable())?,
@@ -71,10 +71,10 @@ impl Sessions {
                 (at * NUMBERS + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
             });
             let kept = sessions.claim(id, owner);
-            kept.session.restore(settled_below, stamp_ms, numbered);
+            kept.session.restore(settled_below, log_time_ms, numbered);
             kept.stored.insert(at);
         }
-        sessions.by_age = sessions.by_id.iter().map(|(id, kept)| (kept.session.stamp_ms(), *id)).collect();
+        sessions.by_age = sessions.by_id.iter().map(|(id, kept)| (kept.session.log_time_ms(), *id)).collect();
         Ok(sessions)
     }
 
@@ -121,7 +121,7 @@ impl Sessions {
 
     /// Forgets the sessions that were idle for too long. Every replica must do so at the same write.
     pub(super) fn expire(&mut self, now_ms: u64) {
-        let may_be_forgotten = |(stamp_ms, _): &(u64, u128)| now_ms.saturating_sub(*stamp_ms) >= REMEMBERED_MS;
+        let may_be_forgotten = |(log_time_ms, _): &(u64, u128)| now_ms.saturating_sub(*log_time_ms) >= REMEMBERED_MS;
         while let Some((_, id)) = self.by_age.first().copied().filter(may_be_forgotten) {
             self.by_age.pop_first();
             let Some(kept) = self.by_id.remove(&id) else { continue };
@@ -132,7 +132,7 @@ impl Sessions {
                 }
                 self.removed.extend(kept.stored.into_iter().map(|at| rows::session_row(id, at)));
             } else {
-                self.by_age.insert((kept.session.stamp_ms(), id));
+                self.by_age.insert((kept.session.log_time_ms(), id));
                 self.by_id.insert(id, kept);
             }
         }
@@ -153,7 +153,7 @@ impl Sessions {
                     writes().map(|(number, write)| ((number % NUMBERS) as u8, &write.outcome)).collect();
                 let digests: Vec<_> = writes().map(|(_, write)| write.digest).collect();
                 let value =
-                    postcard::to_stdvec(&(session.settled_below(), session.stamp_ms(), outcomes, &*owner, digests));
+                    postcard::to_stdvec(&(session.settled_below(), session.log_time_ms(), outcomes, &*owner, digests));
                 let value = value.map_err(|error| StateError(error.to_string()))?;
                 rows.push((rows::session_row(id, at), Some(value.into())));
                 stored.insert(at);
@@ -180,8 +180,8 @@ mod tests {
         Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Authored(origin) }
     }
 
-    fn apply(state: &State, index: u64, stamp_ms: u64, id: WriteId) -> Outcome {
-        state.apply(&[entry(index, stamp_ms, vec![write(id)])]).unwrap().remove(0).remove(0)
+    fn apply(state: &State, index: u64, log_time_ms: u64, id: WriteId) -> Outcome {
+        state.apply(&[entry(index, log_time_ms, vec![write(id)])]).unwrap().remove(0).remove(0)
     }
 
     fn rows_on_disk(state: &State) -> usize {
@@ -209,9 +209,9 @@ mod tests {
     fn only_a_new_legacy_session_expires_others() {
         let dir = tempfile::tempdir().unwrap();
         let state = open(&dir);
-        let sessions_after = |index, stamp_ms, key| {
+        let sessions_after = |index, log_time_ms, key| {
             let write = Write { envelope: Envelope::Legacy(LegacyMark::new(key, 1)), ..put("k", "v").into() };
-            state.apply(&[entry(index, stamp_ms, vec![write])]).unwrap();
+            state.apply(&[entry(index, log_time_ms, vec![write])]).unwrap();
             state.sessions()
         };
         assert_eq!(sessions_after(0, 0, "\u{1}a-1"), 1);

@@ -27,7 +27,7 @@ fn read_until(snapshot: &Snapshot, revision: u64) -> impl Iterator<Item = Result
     snapshot.within(&rows_until(revision)).map(|row| {
         let (name, value) = row?;
         let revision = name.last_chunk().map(|inverted| !u64::from_be_bytes(*inverted));
-        revision.zip(postcard::from_bytes(&value).ok()).ok_or_else(StateError::damaged_history)
+        revision.zip(postcard::from_bytes(&value).ok()).ok_or_else(StateError::corrupt_history)
     })
 }
 

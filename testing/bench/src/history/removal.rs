@@ -78,6 +78,6 @@ pub(crate) async fn compact(options: &Options) -> Section {
 /// The size of the history's files on all nodes.
 fn history_bytes(setup: &Setup) -> u64 {
     let generations = setup.cluster.nodes.iter().flat_map(|node| fs::read_dir(node.dir().join("state")).unwrap());
-    let files = generations.filter_map(|folder| fs::read_dir(folder.ok()?.path().join("history")).ok()).flatten();
+    let files = generations.filter_map(|directory| fs::read_dir(directory.ok()?.path().join("history")).ok()).flatten();
     files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }

@@ -52,7 +52,7 @@ fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> StateEntry
         Write::from(Operation::from(Put::new(key, value)))
     };
     let begin = (index == 0).then(|| ClusterOperation::BeginHistory.into());
-    let change = StateChange::Writes { stamp_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
+    let change = StateChange::Writes { log_time_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
     StateEntry { position: Position { term: 1, index }, change }
 }
 

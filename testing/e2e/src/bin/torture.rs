@@ -96,22 +96,22 @@ async fn main() -> ExitCode {
 }
 
 fn keep(options: &Options, report: &Report) {
-    let folder = free(&options.out, options.seed);
-    match report.save(&folder) {
+    let directory = free(&options.out, options.seed);
+    match report.save(&directory) {
         Ok(history) => println!("kept: {}", history.display()),
-        Err(error) => println!("not kept: {}: {error}", folder.display()),
+        Err(error) => println!("not kept: {}: {error}", directory.display()),
     }
 }
 
 /// The folder named after the seed, or the next free one, so that the results of earlier runs are kept.
 fn free(out: &Path, seed: u64) -> PathBuf {
-    let mut folder = out.join(seed.to_string());
+    let mut directory = out.join(seed.to_string());
     let mut run = 1;
-    while folder.exists() {
+    while directory.exists() {
         run += 1;
-        folder = out.join(format!("{seed}-{run}"));
+        directory = out.join(format!("{seed}-{run}"));
     }
-    folder
+    directory
 }
 
 fn verdict(violations: &[checkers::Violation], control: Option<Control>) -> ExitCode {

@@ -67,15 +67,15 @@ impl Platter {
         self.nodes.get(&number).ok_or(Errno::ENOENT)
     }
 
-    pub(super) fn names(&self, folder: u64) -> Result<&BTreeMap<OsString, u64>, Errno> {
-        match self.get(folder)? {
+    pub(super) fn names(&self, directory: u64) -> Result<&BTreeMap<OsString, u64>, Errno> {
+        match self.get(directory)? {
             Node::Folder(names) => Ok(names),
             Node::File(_) => Err(Errno::ENOTDIR),
         }
     }
 
-    pub(super) fn find(&self, folder: u64, name: &OsStr) -> Result<u64, Errno> {
-        self.names(folder)?.get(name).copied().ok_or(Errno::ENOENT)
+    pub(super) fn find(&self, directory: u64, name: &OsStr) -> Result<u64, Errno> {
+        self.names(directory)?.get(name).copied().ok_or(Errno::ENOENT)
     }
 
     fn file(&mut self, number: u64) -> Result<&mut Content, Errno> {
@@ -86,24 +86,24 @@ impl Platter {
     }
 
     /// Creates a file or folder.
-    pub(super) fn create(&mut self, folder: u64, name: &OsStr, node: Node) -> Result<u64, Errno> {
-        if self.names(folder)?.contains_key(name) {
+    pub(super) fn create(&mut self, directory: u64, name: &OsStr, node: Node) -> Result<u64, Errno> {
+        if self.names(directory)?.contains_key(name) {
             return Err(Errno::EEXIST);
         }
         self.last += 1;
         self.nodes.insert(self.last, node);
-        self.name(folder, name, Some(self.last))?;
+        self.name(directory, name, Some(self.last))?;
         Ok(self.last)
     }
 
     /// Removes a name.
-    pub(super) fn remove(&mut self, folder: u64, name: &OsStr) -> Result<(), Errno> {
-        if let Node::Folder(names) = self.get(self.find(folder, name)?)?
+    pub(super) fn remove(&mut self, directory: u64, name: &OsStr) -> Result<(), Errno> {
+        if let Node::Folder(names) = self.get(self.find(directory, name)?)?
             && !names.is_empty()
         {
             return Err(Errno::ENOTEMPTY);
         }
-        self.name(folder, name, None)
+        self.name(directory, name, None)
     }
 
     pub(super) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<(), Errno> {
@@ -115,13 +115,13 @@ impl Platter {
         self.name(to.0, to.1, Some(moved))
     }
 
-    fn name(&mut self, folder: u64, name: &OsStr, now: Option<u64>) -> Result<(), Errno> {
-        let Some(Node::Folder(names)) = self.nodes.get_mut(&folder) else { return Err(Errno::ENOTDIR) };
+    fn name(&mut self, directory: u64, name: &OsStr, now: Option<u64>) -> Result<(), Errno> {
+        let Some(Node::Folder(names)) = self.nodes.get_mut(&directory) else { return Err(Errno::ENOTDIR) };
         let before = match now {
             Some(number) => names.insert(name.to_owned(), number),
             None => names.remove(name),
         };
-        self.unsynced.entry(folder).or_default().push(Undo::Name { name: name.to_owned(), before });
+        self.unsynced.entry(directory).or_default().push(Undo::Name { name: name.to_owned(), before });
         Ok(())
     }
 

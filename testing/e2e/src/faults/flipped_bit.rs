@@ -37,7 +37,7 @@ pub(super) fn damage(world: &mut World, hold: Duration, change: Change) -> Injec
         world.cluster.nodes[victim].kill();
         let (file, what) = damage_one(world, victim, change)?;
         tokio::time::sleep(hold / 4).await;
-        let found = start_damaged(world, victim, &file).await?;
+        let found = start_corrupt(world, victim, &file).await?;
         let on = world.names(&[victim]);
         Ok(Injected { on, evidence: format!("{}: {what}; {found}", file.display()) })
     })
@@ -57,7 +57,7 @@ pub(super) fn damage_one(world: &mut World, node: usize, change: Change) -> Resu
 }
 
 /// Starts the damaged node and describes its reaction. The checkers check the data that it serves.
-pub(super) async fn start_damaged(world: &mut World, node: usize, file: &std::path::Path) -> Result<String, String> {
+pub(super) async fn start_corrupt(world: &mut World, node: usize, file: &std::path::Path) -> Result<String, String> {
     world.cluster.nodes[node].spawn();
     let ready = until(SOON, async || {
         let process = &mut world.cluster.nodes[node].process;

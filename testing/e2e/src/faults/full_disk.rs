@@ -17,7 +17,7 @@ use rand::RngExt;
 use super::stalled_disk::led_by_one_of;
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
-use crate::folder::{copy, replace};
+use crate::directory::{copy, replace};
 use crate::http::Answer;
 use crate::torture::World;
 use crate::torture::ballast::Flood;
@@ -47,19 +47,19 @@ fn fill_up(world: &mut World, hold: Duration, left: u64) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let led = world.leader().await? == victim;
-        let folder = world.cluster.nodes[victim].dir().to_owned();
-        let aside = world.cluster.folder("aside");
+        let directory = world.cluster.nodes[victim].dir().to_owned();
+        let aside = world.cluster.directory("aside");
         world.cluster.nodes[victim].kill();
-        replace(&folder, &aside).map_err(|error| error.to_string())?;
-        system("mount", &["-t", "tmpfs", "-o", SIZE, "none"], &folder)?;
+        replace(&directory, &aside).map_err(|error| error.to_string())?;
+        system("mount", &["-t", "tmpfs", "-o", SIZE, "none"], &directory)?;
         let injected = on_its_own(world, Victim { node: victim, led }, &aside, hold, left).await;
         // Unmount the file system in any case.
         if world.cluster.nodes[victim].is_running() {
             world.cluster.nodes[victim].kill();
         }
-        let moved = replace(&folder, &aside);
-        system("umount", &[], &folder)?;
-        moved.and_then(|()| replace(&aside, &folder)).map_err(|error| error.to_string())?;
+        let moved = replace(&directory, &aside);
+        system("umount", &[], &directory)?;
+        moved.and_then(|()| replace(&aside, &directory)).map_err(|error| error.to_string())?;
         world.start(victim).await;
         injected.map(|evidence| Injected { on: world.names(&[victim]), evidence })
     })
@@ -79,8 +79,8 @@ async fn on_its_own(
     hold: Duration,
     left: u64,
 ) -> Result<String, String> {
-    let folder = world.cluster.nodes[victim].dir().to_owned();
-    copy(from, &folder).map_err(|error| error.to_string())?;
+    let directory = world.cluster.nodes[victim].dir().to_owned();
+    copy(from, &directory).map_err(|error| error.to_string())?;
     world.start(victim).await;
     world.whole(SOON).await?;
     if led {
@@ -93,7 +93,7 @@ async fn on_its_own(
     if !wrote || has.await.is_none() {
         return Err("a key written through the node is missing".to_owned());
     }
-    let ballast = folder.join("ballast");
+    let ballast = directory.join("ballast");
     let process = world.cluster.nodes[victim].process.pid();
     let filled = fill(&ballast, left).map_err(|error| error.to_string())?;
     let said = until(SOON, async || is_full(world, victim).await.filter(|full| *full));

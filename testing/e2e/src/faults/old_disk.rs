@@ -7,26 +7,26 @@ use std::time::Duration;
 use super::pause::is_stopped;
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
-use crate::folder::replace;
+use crate::directory::replace;
 use crate::torture::World;
 use crate::until;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.follower().await?;
-        let folder = world.cluster.nodes[victim].dir().to_owned();
-        let backup = world.cluster.folder("backup");
+        let directory = world.cluster.nodes[victim].dir().to_owned();
+        let backup = world.cluster.directory("backup");
         let before = world.cluster.nodes[victim].id(&world.http).await;
         world.cluster.nodes[victim].process.pause();
         // The copy must be consistent. While the process runs, a change could be in one file but not yet in another.
         let stopped = until(SOON, async || is_stopped(world, victim).then_some(())).await;
-        let copied = replace(&folder, &backup);
+        let copied = replace(&directory, &backup);
         world.cluster.nodes[victim].process.resume();
         stopped.ok_or("the process was not paused")?;
         copied.map_err(|error| error.to_string())?;
         tokio::time::sleep(hold).await;
         world.cluster.nodes[victim].kill();
-        replace(&backup, &folder).map_err(|error| error.to_string())?;
+        replace(&backup, &directory).map_err(|error| error.to_string())?;
         world.start(victim).await;
         let said = until(SOON, async || world.cluster.nodes[victim].process.has_logged("old copy").then_some(()));
         said.await.ok_or("the node did not detect the old copy")?;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::flipped_bit::{damage_one, flip, start_damaged};
+use super::flipped_bit::{damage_one, flip, start_corrupt};
 use super::{Injected, Injecting};
 use crate::torture::World;
 
@@ -18,7 +18,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         if by_itself.is_none() {
             process.kill();
         }
-        let found = start_damaged(world, victim, &file).await?;
+        let found = start_corrupt(world, victim, &file).await?;
         let evidence = format!("{}: {what}; {}{found}", file.display(), by_itself.unwrap_or_default());
         Ok(Injected { on: world.names(&[victim]), evidence })
     })

@@ -28,7 +28,7 @@ pub struct Agents {
     program: PathBuf,
     args: &'static [&'static str],
     settings: Settings,
-    folder: TempDir,
+    directory: TempDir,
     running: Vec<Option<Child>>,
 }
 
@@ -61,14 +61,14 @@ impl Agents {
     ) -> Result<Self, String> {
         let net = Net::new(count)?;
         net.introduce()?;
-        let folder = TempDir::new().map_err(|error| error.to_string())?;
-        let mut agents = Self { net, program, args, settings, folder, running: (0..count).map(|_| None).collect() };
+        let directory = TempDir::new().map_err(|error| error.to_string())?;
+        let mut agents = Self { net, program, args, settings, directory, running: (0..count).map(|_| None).collect() };
         (0..count).try_for_each(|agent| agents.spawn(agent)).map_err(|error| error.to_string())?;
         Ok(agents)
     }
 
     fn journal(&self, agent: usize) -> PathBuf {
-        self.folder.path().join(format!("{agent}.txt"))
+        self.directory.path().join(format!("{agent}.txt"))
     }
 
     fn spawn(&mut self, agent: usize) -> io::Result<()> {
@@ -81,7 +81,7 @@ impl Agents {
         if self.settings == Settings::Plain {
             command.arg("--plain");
         }
-        command.arg("--stamp").arg(self.folder.path().join(format!("{agent}.stamp")));
+        command.arg("--stamp").arg(self.directory.path().join(format!("{agent}.stamp")));
         self.running[agent] = Some(command.stdin(Stdio::null()).stdout(journal).spawn()?);
         Ok(())
     }

@@ -381,12 +381,12 @@ impl Report {
     ///
     /// # Errors
     /// When a file cannot be written.
-    pub fn save(&self, folder: &Path) -> std::io::Result<PathBuf> {
-        std::fs::create_dir_all(folder)?;
-        let history = folder.join("history.jsonl");
+    pub fn save(&self, directory: &Path) -> std::io::Result<PathBuf> {
+        std::fs::create_dir_all(directory)?;
+        let history = directory.join("history.jsonl");
         self.record.save(&history)?;
         for (name, log) in &self.logs {
-            std::fs::write(folder.join(format!("{name}.log")), log)?;
+            std::fs::write(directory.join(format!("{name}.log")), log)?;
         }
         Ok(history)
     }

@@ -75,7 +75,7 @@ impl World {
         let net = Net::new(nodes + 1)?;
         let mut cluster = Plan::new(0).expect(nodes).without_registry().lay();
         let registry_at = SocketAddr::from((net.host(), 8080));
-        cluster.registry = RegistryServer::new(&cluster.folder("registry"), registry_at, &[]);
+        cluster.registry = RegistryServer::new(&cluster.directory("registry"), registry_at, &[]);
         if has_registry {
             cluster.registry.start().await;
         }
@@ -95,7 +95,7 @@ impl World {
             probes: 0,
         };
         if keys {
-            let file = world.cluster.folder("keys");
+            let file = world.cluster.directory("keys");
             let told = muster(&["keys", "generate"]).await;
             std::fs::write(&file, told.exits(0).line()).map_err(|error| error.to_string())?;
             world.keys = Some(file.display().to_string());
@@ -106,8 +106,8 @@ impl World {
                 world.disks.push(disk);
             }
             world.lay(machine, nodes);
-            if let Some(folder) = &plan.from {
-                let program = folder.join("muster-node");
+            if let Some(directory) = &plan.from {
+                let program = directory.join("muster-node");
                 let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
                 world.cluster.nodes[machine].process.run_as(program);
                 world.earlier.insert(machine);
@@ -130,10 +130,11 @@ impl World {
         let args = founding.iter().copied().chain(args).chain(least).chain(keys);
         let host = IpAddr::V4(self.net.address(machine));
         // The data directory is a subfolder of the disk, so that it can be removed.
-        let folder = self.disks.get(machine).map_or_else(|| self.cluster.folder(&name), |disk| disk.path().join(&name));
-        let mut node = Node::new(&name, &folder, args.map(str::to_owned)).on(self.net.namespace(machine), host);
+        let directory =
+            self.disks.get(machine).map_or_else(|| self.cluster.directory(&name), |disk| disk.path().join(&name));
+        let mut node = Node::new(&name, &directory, args.map(str::to_owned)).on(self.net.namespace(machine), host);
         // Keep this file outside the data directory, which faults may delete.
-        if let Ok(clock) = Clock::new(&self.cluster.folder(&format!("{name}.clock"))) {
+        if let Ok(clock) = Clock::new(&self.cluster.directory(&format!("{name}.clock"))) {
             node.process = clock.given_to(node.process);
             self.clocks.push(clock);
         }

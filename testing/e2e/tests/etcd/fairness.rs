@@ -259,9 +259,9 @@ async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
 #[ignore = "runs before a release"]
 async fn connections_without_credentials_are_closed_first() {
     let mut cluster = Plan::new(1).lay();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     cluster.run_as(|name| {
-        let script = folder.path().join(name);
+        let script = directory.path().join(name);
         let text = format!("#!/bin/sh\nulimit -n 200\nexec {} \"$@\"\n", binaries::program(name).display());
         std::fs::write(&script, text).unwrap();
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();

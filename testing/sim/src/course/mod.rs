@@ -17,7 +17,7 @@ use std::path::Path;
 ///
 /// # Panics
 /// If the file cannot be written.
-pub fn record(folder: &Path) {
+pub fn record(directory: &Path) {
     let scenes = [
         ("election", scenes::election()),
         ("write", scenes::write()),
@@ -26,5 +26,5 @@ pub fn record(folder: &Path) {
     ];
     let scenes = scenes.map(|(name, scene)| format!("{name}: {},\n", scene.into_script())).concat();
     let script = format!("// Written by `testing/sim/cargo run -- --record`.\nconst recordings = {{\n{scenes}}}\n");
-    std::fs::write(folder.join("recordings.js"), script).expect("the folder can be written");
+    std::fs::write(directory.join("recordings.js"), script).expect("the folder can be written");
 }

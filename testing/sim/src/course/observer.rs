@@ -3,7 +3,7 @@
 //! A recording leaves out what the course does not explain: pings, the questions before an election, and answers to
 //! heartbeats. It contains a few heartbeats only.
 
-use muster_node::raft::EngineRole;
+use muster_node::raft::RaftRole;
 use muster_sim_runtime::{Millis, now};
 use muster_test_support::history::operation::Seen;
 use serde_json::{Value, json};
@@ -265,7 +265,7 @@ impl Observer {
             let mut state = node.state.clone();
             if let Some(raft) = self.cluster.look(number, |node| node.view.raft_metrics()) {
                 let role = match raft.role {
-                    Some(EngineRole::Leader) => "leader",
+                    Some(RaftRole::Leader) => "leader",
                     _ if node.candidate == raft.term => "candidate",
                     _ => "follower",
                 };

@@ -132,7 +132,7 @@ impl Operator {
 
     /// Overwrites a part of the large value on a node's disk, and has the node read it.
     fn corrupt(&mut self, node: usize) -> Result<(), String> {
-        let state = self.cluster.folder().join(format!("n{node}/state"));
+        let state = self.cluster.directory().join(format!("n{node}/state"));
         let current = std::fs::read_to_string(state.join("current")).unwrap();
         for entry in std::fs::read_dir(state.join(current.trim()).join("values")).unwrap() {
             let path = entry.unwrap().path();

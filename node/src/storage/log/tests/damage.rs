@@ -40,7 +40,7 @@ fn a_file_without_its_synced_end_is_refused() {
     for cut in (0..last).step_by(61) {
         fs::write(&path, &bytes[..cut]).unwrap();
         let refusal = Log::open(dir.path(), &options()).unwrap_err();
-        assert!(matches!(refusal, OpenError::Damaged(_)), "cut at {cut}: {refusal}");
+        assert!(matches!(refusal, OpenError::Corrupt(_)), "cut at {cut}: {refusal}");
         assert!(!refusal.to_string().contains('\n'));
     }
     fs::write(&path, &bytes[..last]).unwrap();
@@ -58,7 +58,7 @@ fn every_flipped_bit_below_the_last_sync_is_refused() {
         flipped[at] ^= 1 << (at % 8);
         fs::write(&path, flipped).unwrap();
         match Log::open(dir.path(), &options()) {
-            Err(OpenError::Damaged(line)) => {
+            Err(OpenError::Corrupt(line)) => {
                 assert!(line.contains(".seg") || line.contains("missing"), "{line}");
                 assert!(line.contains("never delete it") && !line.contains('\n'), "{line}");
             }
@@ -83,7 +83,7 @@ fn later_groups_reveal_a_flipped_bit_without_marks() {
         fs::write(&path, flipped).unwrap();
         forget_unsynced_marks(&dir);
         match Log::open(dir.path(), &options()) {
-            Err(OpenError::Damaged(_)) => refused += 1,
+            Err(OpenError::Corrupt(_)) => refused += 1,
             Err(other) => panic!("{other}"),
             Ok(log) => {
                 let found = all(&log);

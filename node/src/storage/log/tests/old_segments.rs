@@ -99,15 +99,15 @@ fn an_old_segment_is_read_and_continued() {
 #[test]
 fn an_old_segment_is_repaired_or_refused_as_before() {
     let records: Vec<_> = (0..3).map(|index| record(1, index)).collect();
-    for damaged in 0..3 {
+    for corrupt in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut bytes, ends) = old_log(&dir, &records);
-        bytes[ends[damaged] - 9] ^= 1;
+        bytes[ends[corrupt] - 9] ^= 1;
         fs::write(&path, bytes).unwrap();
         match Log::open(dir.path(), &options()) {
-            Ok(log) => assert!(damaged == 2 && all(&log) == records[..2], "the last one may have been torn"),
+            Ok(log) => assert!(corrupt == 2 && all(&log) == records[..2], "the last one may have been torn"),
             Err(refusal) => {
-                assert!(damaged < 2 && refusal.to_string().contains("good newer ones"), "{damaged}: {refusal}");
+                assert!(corrupt < 2 && refusal.to_string().contains("good newer ones"), "{corrupt}: {refusal}");
             }
         }
     }

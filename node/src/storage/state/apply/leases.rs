@@ -19,14 +19,14 @@ impl Applier<'_> {
     /// Creates a lease. `id` must be free.
     pub(super) fn grant(&mut self, id: Option<LeaseId>, ttl_ms: u64, is_of_a_key: bool) -> Result<LeaseId, StateError> {
         let id = id.map_or_else(|| self.free_id(), Ok)?;
-        self.start(id, Lease { ttl_ms, index: 0, stamp_ms: 0, is_of_a_key, keys: Leased::None })?;
+        self.start(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_of_a_key, keys: Leased::None })?;
         Ok(id)
     }
 
     /// An id that every replica picks alike, and that no lease of an earlier cluster is likely to have had. It is
     /// positive as an `i64`, as etcd's clients expect.
     fn free_id(&self) -> Result<LeaseId, StateError> {
-        let place = [self.progress.applied.stamp_ms, self.position.index, self.part.writes, self.part.events];
+        let place = [self.progress.applied.log_time_ms, self.position.index, self.part.writes, self.part.events];
         let mut number = xxh3_64(place.map(u64::to_le_bytes).as_flattened()) >> 2;
         loop {
             let id = LeaseId(NonZeroU64::MIN.saturating_add(number));
@@ -46,7 +46,7 @@ impl Applier<'_> {
 
     /// Starts the time of a lease with the present entry.
     fn start(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
-        let lease = Lease { index: self.position.index, stamp_ms: self.progress.applied.stamp_ms, ..lease };
+        let lease = Lease { index: self.position.index, log_time_ms: self.progress.applied.log_time_ms, ..lease };
         let mut timer = lease.timer();
         timer.granted_in = Some(self.position.term);
         self.batch.timers.push((id, Some(timer)));

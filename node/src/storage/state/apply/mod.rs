@@ -128,7 +128,7 @@ impl<'a> Applier<'a> {
             }
             // Entries that were committed before the drop may still arrive. The awaited snapshot has their effects.
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
-            StateChange::Writes { stamp_ms, writes } => self.apply_writes(*stamp_ms, writes)?,
+            StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
         self.progress.applied.position = Some(entry.position);
         self.progress.applied.part = None;
@@ -217,9 +217,9 @@ impl<'a> Applier<'a> {
 
     /// After a crash in the middle of the entry, the outcomes of the first writes are missing. The crash has also ended
     /// the requests that waited for them.
-    fn apply_writes(&mut self, stamp_ms: u64, writes: &[Write]) -> Result<Vec<Outcome>, StateError> {
+    fn apply_writes(&mut self, log_time_ms: u64, writes: &[Write]) -> Result<Vec<Outcome>, StateError> {
         // A leader with a slow clock does not turn time back.
-        self.progress.applied.stamp_ms = self.progress.applied.stamp_ms.max(stamp_ms);
+        self.progress.applied.log_time_ms = self.progress.applied.log_time_ms.max(log_time_ms);
         let index = self.position.index;
         let done = self.progress.applied.part.take().filter(|part| part.index == index);
         self.part = done.unwrap_or(Part { index, ..Part::default() });
@@ -241,7 +241,7 @@ impl<'a> Applier<'a> {
         match operation {
             ClusterOperation::Configure { name, value } => self.configure(name, value.clone()),
             ClusterOperation::PauseRetention(ms) => {
-                let until = applied.stamp_ms.saturating_add(*ms);
+                let until = applied.log_time_ms.saturating_add(*ms);
                 self.configure(settings::RETENTION_PAUSED, until.to_string());
             }
             ClusterOperation::NoteTime(second) => self.note_time(*second)?,

@@ -43,7 +43,7 @@ impl Applier<'_> {
             LegacyRetry::Session(id) => {
                 let begins_session = self.progress.sessions.owner(id.session).is_none();
                 if begins_session {
-                    self.progress.sessions.expire(self.progress.applied.stamp_ms);
+                    self.progress.sessions.expire(self.progress.applied.log_time_ms);
                 }
                 self.apply_in_session(write, id, SessionOwner::Unknown, None)
             }
@@ -51,7 +51,7 @@ impl Applier<'_> {
     }
 
     fn apply_authored(&mut self, write: &Write, origin: &Origin) -> Result<Outcome, StateError> {
-        self.progress.sessions.expire(self.progress.applied.stamp_ms);
+        self.progress.sessions.expire(self.progress.applied.log_time_ms);
         match &origin.mark {
             None => self.apply_if_allowed(write),
             Some(RetryMark::Key(idempotency)) => self.apply_with_key(write, idempotency),
@@ -94,23 +94,23 @@ impl Applier<'_> {
         }
         let outcome = self.apply_if_allowed(write)?;
         let applied = SessionWrite { digest, outcome: outcome.clone() };
-        self.progress.sessions.remember(id, owner, applied, self.progress.applied.stamp_ms);
+        self.progress.sessions.remember(id, owner, applied, self.progress.applied.log_time_ms);
         Ok(outcome)
     }
 
     fn apply_with_key(&mut self, write: &Write, idempotency: &Idempotency) -> Result<Outcome, StateError> {
         let row = rows::row(IDEMPOTENCY, &idempotency.key);
-        let stamp_ms = self.progress.applied.stamp_ms;
+        let log_time_ms = self.progress.applied.log_time_ms;
         if let Some(remembered) = self.get_decoded::<Remembered>(&row)? {
-            if !remembered.is_forgotten(stamp_ms) {
+            if !remembered.is_forgotten(log_time_ms) {
                 return Ok(remembered.answer(idempotency.digest));
             }
-            self.set(rows::expiry_row(remembered.stamp_ms, &idempotency.key), None);
+            self.set(rows::expiry_row(remembered.log_time_ms, &idempotency.key), None);
         }
         let outcome = self.apply_if_allowed(write)?;
-        self.forget(stamp_ms)?;
-        self.set(row, Some(encode(&Remembered { digest: idempotency.digest, outcome: outcome.clone(), stamp_ms })?));
-        self.set(rows::expiry_row(stamp_ms, &idempotency.key), Some(Bytes::new()));
+        self.forget(log_time_ms)?;
+        self.set(row, Some(encode(&Remembered { digest: idempotency.digest, outcome: outcome.clone(), log_time_ms })?));
+        self.set(rows::expiry_row(log_time_ms, &idempotency.key), Some(Bytes::new()));
         Ok(outcome)
     }
 

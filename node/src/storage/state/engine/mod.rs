@@ -248,7 +248,7 @@ impl Engine {
 
     /// Opens the files of the value log that the tables point into.
     pub(in crate::storage) fn open_values(&self) -> Result<(), OpenError> {
-        let end = self.snapshot().values_end().map_err(|error| OpenError::Damaged(error.0))?;
+        let end = self.snapshot().values_end().map_err(|error| OpenError::Corrupt(error.0))?;
         self.values().open(end)
     }
 

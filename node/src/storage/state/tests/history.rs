@@ -128,7 +128,7 @@ fn a_damaged_history_is_reported() {
         fs::remove_file(&segments(&missing)[at]).unwrap();
         fs::File::options().write(true).open(&segments(&cut)[at]).unwrap().set_len(10).unwrap();
         for copy in [missing, cut] {
-            assert!(matches!(State::open(copy.path(), CACHE), Err(OpenError::Damaged(_))), "segment {at}");
+            assert!(matches!(State::open(copy.path(), CACHE), Err(OpenError::Corrupt(_))), "segment {at}");
         }
     }
     let mut bytes = fs::read(&segments(&dir)[0]).unwrap();

@@ -55,16 +55,16 @@ fn keyed(operation: Operation, key: &str, digest: u64) -> Write {
     Write { command: Command::Kv(operation), envelope: Envelope::keyed(Idempotency { key: key.into(), digest }) }
 }
 
-pub(super) fn entry(index: u64, stamp_ms: u64, writes: Vec<Write>) -> StateEntry {
+pub(super) fn entry(index: u64, log_time_ms: u64, writes: Vec<Write>) -> StateEntry {
     StateEntry {
         position: Position { term: 1, index },
-        change: StateChange::Writes { stamp_ms, writes: writes.into() },
+        change: StateChange::Writes { log_time_ms, writes: writes.into() },
     }
 }
 
 /// Applies one entry of one write.
-fn apply(state: &State, index: u64, stamp_ms: u64, write: Write) -> Outcome {
-    state.apply(&[entry(index, stamp_ms, vec![write])]).unwrap().remove(0).remove(0)
+fn apply(state: &State, index: u64, log_time_ms: u64, write: Write) -> Outcome {
+    state.apply(&[entry(index, log_time_ms, vec![write])]).unwrap().remove(0).remove(0)
 }
 
 fn page(state: &State, query: &PageQuery) -> Page {

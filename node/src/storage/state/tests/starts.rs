@@ -14,7 +14,7 @@ fn the_applied_position_of_older_releases_is_read() {
     let expected = Applied {
         position: Some(Position { term: 1, index: 2 }),
         revision: 3,
-        stamp_ms: 4,
+        log_time_ms: 4,
         part: Some(part),
         history: None,
     };

@@ -42,20 +42,20 @@ pub(super) fn compact(state: &State) {
     state.delete_history(&now).unwrap();
 }
 
-fn folder(dir: &TempDir) -> PathBuf {
+fn directory(dir: &TempDir) -> PathBuf {
     dir.path().join("1/values")
 }
 
 /// The size of the value log's files, in values.
 fn stored(dir: &TempDir) -> u64 {
-    let bytes: u64 = files(&folder(dir)).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
+    let bytes: u64 = files(&directory(dir)).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
     bytes / (SIZE + rows::MAX_HEADER + "text/plain".len()) as u64
 }
 
 #[test]
 fn listings_of_keys_and_writes_read_no_value() {
     let (dir, state) = filled();
-    files(&folder(&dir)).iter().for_each(|file| fs::remove_file(file).unwrap());
+    files(&directory(&dir)).iter().for_each(|file| fs::remove_file(file).unwrap());
     assert!(state.reader().unwrap().page(&everything()).is_err());
     let compare = Compare { keys: Keys::ALL, relation: Relation::Equal, field: Field::Version(1) };
     let txn = Txn { compares: vec![compare], then: vec![Step::Put(Put::new("k000", "new"))], otherwise: Vec::new() };
@@ -114,8 +114,8 @@ fn a_crash_amid_a_collection_loses_nothing() {
     state.maintain_values(roomy_disk()).unwrap();
     assert!(stored(&dir) < stored(&before));
     let amid = crashed_copy(&dir);
-    copy(&folder(&before), &folder(&amid));
-    fs::write(folder(&amid).join("unfinished"), [7; 10 * SIZE]).unwrap();
+    copy(&directory(&before), &directory(&amid));
+    fs::write(directory(&amid).join("unfinished"), [7; 10 * SIZE]).unwrap();
     assert_eq!(page(&open(&amid), &everything()), expected);
     assert_eq!(stored(&amid), stored(&dir));
 }
@@ -127,12 +127,12 @@ fn a_start_refuses_a_missing_or_short_file() {
     compact(&state);
     state.maintain_values(roomy_disk()).unwrap();
     drop(state);
-    for file in files(&folder(&dir)) {
+    for file in files(&directory(&dir)) {
         let bytes = fs::read(&file).unwrap();
         fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
-        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Damaged(_))), "{file} is short");
+        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Corrupt(_))), "{file} is short");
         fs::remove_file(&file).unwrap();
-        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Damaged(_))), "{file} is missing");
+        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Corrupt(_))), "{file} is missing");
         fs::write(&file, bytes).unwrap();
     }
     assert_eq!(keys(&open(&dir), &everything()).len() as u64, KEYS);
@@ -145,7 +145,7 @@ fn a_conversion_continues_after_crashes() {
     fill(&state, 0..KEYS);
     let expected = page(&state, &everything());
     state.maintain_values(roomy_disk()).unwrap();
-    assert!(!folder(&dir).exists(), "the previous release can still open the data dir");
+    assert!(!directory(&dir).exists(), "the previous release can still open the data dir");
     upgrade(&state);
     for _ in 0..KEYS / 4 + 1 {
         state.maintain_values(roomy_disk()).unwrap();

@@ -77,7 +77,7 @@ impl ValueFile {
                 let mut index = vec![0; length.saturating_sub(bytes) as usize];
                 File::open(&path).and_then(|file| file.read_exact_at(&mut index, bytes)).map_err(failed)?;
                 let extents = parse_index(&index).filter(|extents| u64::from(bytes_of(extents)) == bytes);
-                let extents = extents.ok_or_else(|| OpenError::damaged(&path, bytes, "its index cannot be read"))?;
+                let extents = extents.ok_or_else(|| OpenError::corrupt(&path, bytes, "its index cannot be read"))?;
                 Ok(Some(Self::new(path, start, end, Some(extents))))
             }
             _ => Ok(None),

@@ -103,10 +103,10 @@ impl Pass {
     }
 
     fn read_events(&mut self, events: &Contents) -> Result<(), StateError> {
-        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or_else(StateError::damaged_history)?;
+        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or_else(StateError::corrupt_history)?;
         for record in records(&bytes, self.next_event) {
             // The new row of an event is either still in the tree, or the previous row of a later event.
-            self.lowest.note(record.ok_or_else(StateError::damaged_history)?.previous);
+            self.lowest.note(record.ok_or_else(StateError::corrupt_history)?.previous);
         }
         self.next_event += bytes.len() as u64;
         Ok(())

@@ -133,7 +133,7 @@ impl ValueLog {
         // Only a plain file can be ahead of the tables.
         if covered < end || covered > end && last.is_some_and(ValueFile::is_packed) {
             let (path, offset) = last.map_or((&*self.dir, 0), |last| (&last.path, last.bytes()));
-            return Err(OpenError::damaged(path, offset, "it is cut short, or the next file of values is missing"));
+            return Err(OpenError::corrupt(path, offset, "it is cut short, or the next file of values is missing"));
         }
         self.cut_off(last, end, &remains).map_err(|error| OpenError::io("shorten", &self.dir, error))?;
         self.bytes.store(files.iter().map(ValueFile::bytes).sum(), SeqCst);

@@ -27,7 +27,7 @@ const OURS: [&str; 8] = ["canary", "format", "identity.json", "log", "recovering
 ///
 /// # Errors
 /// When an entry cannot be moved. The next start moves the rest.
-pub fn set_aside(dir: &Path) -> io::Result<()> {
+pub fn quarantine(dir: &Path) -> io::Result<()> {
     let beside = dir.join(NOTE).with_extension("new");
     let mut note = File::create(&beside)?;
     write!(note, "{PREFIX}{}", Uuid::new_v4())?;
@@ -37,7 +37,7 @@ pub fn set_aside(dir: &Path) -> io::Result<()> {
     finish(dir)
 }
 
-/// Whether a crash has interrupted [`set_aside`]. An error counts as a yes, because a node must not start on half of its
+/// Whether a crash has interrupted [`quarantine`]. An error counts as a yes, because a node must not start on half of its
 /// data.
 pub fn is_unfinished(dir: &Path) -> bool {
     dir.join(NOTE).try_exists().unwrap_or(true)
@@ -119,8 +119,8 @@ mod tests {
         for file in ["lock", "canary", "format", "recovering", "stamp", "witness", "keys", "muster.toml"] {
             fs::write(dir.path().join(file), file).unwrap();
         }
-        for folder in ["log", "state", "set-aside-before", "lost+found"] {
-            fs::create_dir(dir.path().join(folder)).unwrap();
+        for directory in ["log", "state", "set-aside-before", "lost+found"] {
+            fs::create_dir(dir.path().join(directory)).unwrap();
         }
         let mut identity = Identity::open(dir.path(), false).unwrap();
         identity.keep_peers(vec![PEER.to_owned()]).unwrap();
@@ -132,11 +132,11 @@ mod tests {
     fn check(dir: &Path) {
         assert!(!is_unfinished(dir));
         let left = names(dir);
-        let folder = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
-        assert_eq!(names(&dir.join(folder)), set(&OURS));
+        let directory = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
+        assert_eq!(names(&dir.join(directory)), set(&OURS));
         let stays = ["lock", "keys", "muster.toml", "lost+found", "set-aside-before"];
-        assert_eq!(left, set(&[&stays[..], &[folder, "identity.json"]].concat()));
-        let old = Identity::open(&dir.join(folder), true).unwrap();
+        assert_eq!(left, set(&[&stays[..], &[directory, "identity.json"]].concat()));
+        let old = Identity::open(&dir.join(directory), true).unwrap();
         let new = Identity::open(dir, true).unwrap();
         assert!(new.id() != old.id() && new.joins() && !old.joins());
         assert_eq!((new.peers(), old.peers()), (&[PEER.to_owned()][..], &[PEER.to_owned()][..]));
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn everything_goes_but_the_lock_what_is_others_and_what_went_before() {
         let dir = filled();
-        set_aside(dir.path()).unwrap();
+        quarantine(dir.path()).unwrap();
         check(dir.path());
     }
 

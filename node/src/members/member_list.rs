@@ -17,7 +17,7 @@ use crate::model::backup::BackupId;
 ///
 /// New fields are added at the end only, because older nodes ignore them there.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Card {
+pub struct NodeMetadata {
     /// The name for people.
     pub name: String,
     /// The client port, `host:port`.
@@ -77,7 +77,7 @@ const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// In the place of a [`FounderVote`]. No release can read it as one.
 const NO_VOTE: [u8; 2] = [0, 2];
 
-impl Card {
+impl NodeMetadata {
     /// At most 512 bytes, with a name and a zone of up to 64 bytes and an address of up to 300.
     pub fn encode(&self) -> Bytes {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
@@ -135,8 +135,8 @@ impl Card {
 
     /// `None` if the bytes are no metadata. The card of an outdated node has only the fields up to the priority.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
-        let (card, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        Some(card.clone().with_rest(rest).unwrap_or(card))
+        let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
+        Some(metadata.clone().with_rest(rest).unwrap_or(metadata))
     }
 
     fn with_rest(self, bytes: &[u8]) -> Option<Self> {
@@ -156,9 +156,9 @@ impl Card {
 
 /// A member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RosterEntry {
+pub struct MemberEntry {
     /// Its metadata, or the default if that cannot be read.
-    pub card: Card,
+    pub metadata: NodeMetadata,
     /// The address of its peer port.
     pub peer: SocketAddr,
     /// Its state in gossip.
@@ -177,16 +177,16 @@ pub struct RosterEntry {
 
 /// All members that gossip knows, this node included.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct MemberList {
     /// By id.
-    pub members: BTreeMap<Uuid, RosterEntry>,
+    pub members: BTreeMap<Uuid, MemberEntry>,
 }
 
-impl Roster {
+impl MemberList {
     /// Decodes the metadata of these members.
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
-        let entry = |member: &Member| RosterEntry {
-            card: Card::decode(&member.metadata).unwrap_or_default(),
+        let entry = |member: &Member| MemberEntry {
+            metadata: NodeMetadata::decode(&member.metadata).unwrap_or_default(),
             peer: member.address,
             state: member.state,
             incarnation: member.incarnation.to_bits(),
@@ -200,7 +200,7 @@ impl Roster {
 
     /// Whether only times differ.
     pub fn same_but_for_times(&self, other: &Self) -> bool {
-        let still = |entry: &RosterEntry| RosterEntry {
+        let still = |entry: &MemberEntry| MemberEntry {
             last_heard: None,
             round_trip: None,
             suspected_by: Vec::new(),
@@ -212,13 +212,13 @@ impl Roster {
 
     /// Whether any member requires users.
     pub fn has_users(&self) -> bool {
-        self.members.values().any(|entry| entry.card.has_users)
+        self.members.values().any(|entry| entry.metadata.has_users)
     }
 
     /// A member's name, or its id if it has none.
     pub fn name(&self, id: Uuid) -> String {
         match self.members.get(&id) {
-            Some(entry) if !entry.card.name.is_empty() => entry.card.name.clone(),
+            Some(entry) if !entry.metadata.name.is_empty() => entry.metadata.name.clone(),
             _ => id.to_string(),
         }
     }
@@ -231,16 +231,16 @@ mod tests {
     #[test]
     fn a_member_of_another_cluster_is_told_of_unless_this_one_took_its_place() {
         let [own, theirs] = [1, 2].map(|n| Some(Uuid::from_u128(n)));
-        let card = Card { cluster_id: theirs, ..Card::default() };
-        assert!(card.told_of_another(own, &[]).is_some());
+        let metadata = NodeMetadata { cluster_id: theirs, ..NodeMetadata::default() };
+        assert!(metadata.told_of_another(own, &[]).is_some());
         for (own, replaced) in [(theirs, vec![]), (None, vec![]), (own, theirs.into_iter().collect())] {
-            assert_eq!(card.told_of_another(own, &replaced), None);
+            assert_eq!(metadata.told_of_another(own, &replaced), None);
         }
     }
 
     #[test]
     fn a_card_survives_its_encoding_and_fields_of_the_future() {
-        let card = Card {
+        let metadata = NodeMetadata {
             backup: None,
             holds_version: false,
             name: "n1".into(),
@@ -253,22 +253,27 @@ mod tests {
             founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
-        let without = Card { founder_vote: None, ..card.clone() };
-        assert_eq!(Card::decode(&without.encode()), Some(without));
-        let mut bytes = card.encode().to_vec();
-        assert_eq!(Card::decode(&bytes), Some(card.clone()));
+        let without = NodeMetadata { founder_vote: None, ..metadata.clone() };
+        assert_eq!(NodeMetadata::decode(&without.encode()), Some(without));
+        let mut bytes = metadata.encode().to_vec();
+        assert_eq!(NodeMetadata::decode(&bytes), Some(metadata.clone()));
         bytes.extend([1, 2, 3]);
-        assert_eq!(Card::decode(&bytes), Some(card));
-        assert_eq!(Card::decode(&[0xff; 3]), None);
+        assert_eq!(NodeMetadata::decode(&bytes), Some(metadata));
+        assert_eq!(NodeMetadata::decode(&[0xff; 3]), None);
     }
 
     #[test]
     fn a_card_is_encoded_as_in_release_3_4() {
-        let card = Card { name: "n1".into(), zone: "z".into(), version: ClusterVersion::V3_4, ..Card::default() };
+        let metadata = NodeMetadata {
+            name: "n1".into(),
+            zone: "z".into(),
+            version: ClusterVersion::V3_4,
+            ..NodeMetadata::default()
+        };
         let of_3_4 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x01";
-        assert!(card.encode().starts_with(of_3_4));
-        assert_eq!(Card::decode(of_3_4).as_ref(), Some(&card));
-        assert_eq!(card.outdated_warning(), None);
+        assert!(metadata.encode().starts_with(of_3_4));
+        assert_eq!(NodeMetadata::decode(of_3_4).as_ref(), Some(&metadata));
+        assert_eq!(metadata.outdated_warning(), None);
     }
 
     #[test]
@@ -276,14 +281,14 @@ mod tests {
         let of_3_3 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01";
         // Earlier releases end earlier.
         for length in 6..=of_3_3.len() {
-            let warning = Card::decode(&of_3_3[..length]).unwrap().outdated_warning().unwrap();
+            let warning = NodeMetadata::decode(&of_3_3[..length]).unwrap().outdated_warning().unwrap();
             assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.4 first"), "{warning}");
         }
     }
 
     #[test]
     fn the_longest_card_fits_into_the_metadata() {
-        let card = Card {
+        let metadata = NodeMetadata {
             backup: None,
             holds_version: false,
             name: "n".repeat(64),
@@ -296,6 +301,6 @@ mod tests {
             founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };
-        assert!(card.encode().len() <= 512);
+        assert!(metadata.encode().len() <= 512);
     }
 }

@@ -18,11 +18,11 @@ pub fn replace(from: &Path, to: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn remove(folder: &Path) -> io::Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
+pub fn remove(directory: &Path) -> io::Result<()> {
+    if directory.exists() {
+        fs::remove_dir_all(directory)?;
     }
-    sync(folder.parent().unwrap_or(folder))
+    sync(directory.parent().unwrap_or(directory))
 }
 
 /// Changes a JSON file of a data directory as a person with an editor would. Removes the checksum.
