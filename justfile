@@ -91,6 +91,7 @@ course *lessons:
 [group('documents')]
 tags:
     docs/tutorial/tag-releases
+    course/tag-lessons
 
 # Run each chapter of the tutorial with its release
 [group('documents')]

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
-use std::path::{self, Path, PathBuf};
+use std::path::{self, PathBuf};
 use std::process::{Child, Command, Stdio, exit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,20 +26,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Builds the store in the learner's folder.
-    pub fn new(lesson: u32, course: &Path) -> Self {
-        let store = course.join("course/store");
-        let mut describe = Command::new("git");
-        describe.arg("-C").arg(course).args(["describe", "--tags", "--match=lesson-*", "--abbrev=0"]);
-        let tag = describe.stderr(Stdio::null()).output().map(|output| output.stdout).unwrap_or_default();
+    /// Builds the store in the current directory.
+    pub fn new(lesson: u32) -> Self {
+        let describe = Command::new("git").args(["describe", "--tags", "--match=lesson-*", "--abbrev=0"]).output();
+        let tag = describe.map(|output| output.stdout).unwrap_or_default();
         if String::from_utf8_lossy(&tag).trim() != format!("lesson-{lesson}") {
-            give_up(format!(
-                "{} has no store of lesson {lesson}. Run `course/lesson {lesson}` first.",
-                course.display()
-            ));
+            give_up(format!("This is not the store of lesson {lesson}. Run `./lesson {lesson}` first."));
         }
-        let build =
-            Command::new("cargo").args(["build", "--quiet", "--target-dir", "target"]).current_dir(&store).status();
+        let build = Command::new("cargo").args(["build", "--quiet", "--target-dir", "target"]).status();
         if !build.is_ok_and(|status| status.success()) {
             give_up("The store does not compile.");
         }
@@ -49,7 +43,7 @@ impl Cluster {
                 give_up(format!("Port {port} is in use. Stop the nodes that you have started: `pkill -9 -x store`."));
             }
         }
-        let files = path::absolute(store.join("target/judge-files")).unwrap();
+        let files = path::absolute("target/judge-files").unwrap();
         let _ = fs::remove_dir_all(&files);
         fs::create_dir_all(&files).unwrap();
         let guard = Command::new("sh").args(["-c", "cat; kill -9 0"]).process_group(0).stdin(Stdio::piped()).spawn();
@@ -63,7 +57,7 @@ impl Cluster {
     /// Starts nodes, and waits until they know each other.
     pub fn start(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.spawn(name));
-        let answers = |name: &&str| TcpStream::connect((Ipv4Addr::LOCALHOST, port(name))).is_ok();
+        let is_listening = |name: &&str| TcpStream::connect((Ipv4Addr::LOCALHOST, port(name))).is_ok();
         let knows_all = |name: &str| {
             let list = self.send(name, "GET", "/nodes", "");
             self.nodes.keys().all(|name| name == "registry" || list.contains(name))
@@ -73,7 +67,7 @@ impl Cluster {
             2..9 => knows_all("registry"),
             _ => self.nodes.keys().all(|name| knows_all(name)),
         };
-        if !within(10.0, || names.iter().all(answers) && all_found()) {
+        if !within(10.0, || names.iter().all(is_listening) && all_found()) {
             give_up("The nodes have not found each other within ten seconds.");
         }
     }
@@ -111,7 +105,7 @@ impl Cluster {
         Command::new("sh").args(["-c", &kill]).status().unwrap();
     }
 
-    /// Whether the node ends by itself.
+    /// Returns whether the node exits by itself.
     pub fn ends(&mut self, name: &str) -> bool {
         let node = self.nodes.get_mut(name).unwrap();
         let ended = within(2.0, || node.try_wait().unwrap().is_some());
@@ -126,14 +120,14 @@ impl Cluster {
         fs::remove_file(self.files.join(format!("{name}.json"))).unwrap();
     }
 
-    pub fn damage_disk(&self, name: &str, old: &str, new: &str) {
+    pub fn corrupt_disk(&self, name: &str, old: &str, new: &str) {
         println!("$ sed -i s/{old}/{new}/ {name}.json");
         let file = self.files.join(format!("{name}.json"));
         fs::write(&file, fs::read_to_string(&file).unwrap().replace(old, new)).unwrap();
     }
 
-    /// How many bytes a node gets from the leader. The node is registered a second time, with a port of the judge. So all
-    /// messages reach it twice, and the judge sees one of them.
+    /// Counts the bytes that a node receives from the leader. The node is registered a second time, behind a proxy, so
+    /// every message reaches it twice and the judge sees one of the copies.
     pub fn count_bytes(&self, name: &str, seconds: f64) -> u64 {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 8004)).unwrap();
         let (node, bytes) = (port(name), Arc::new(AtomicU64::new(0)));
@@ -141,9 +135,9 @@ impl Cluster {
         thread::spawn(move || {
             for sender in listener.incoming().flatten() {
                 let Ok(receiver) = TcpStream::connect((Ipv4Addr::LOCALHOST, node)) else { continue };
-                let (mut requests, mut answers) = (sender.try_clone().unwrap(), receiver.try_clone().unwrap());
+                let (mut requests, mut responses) = (sender.try_clone().unwrap(), receiver.try_clone().unwrap());
                 let (mut sender, mut receiver, counted) = (sender, receiver, counted.clone());
-                thread::spawn(move || io::copy(&mut answers, &mut sender));
+                thread::spawn(move || io::copy(&mut responses, &mut sender));
                 thread::spawn(move || {
                     counted.fetch_add(io::copy(&mut requests, &mut receiver).unwrap_or(0), Ordering::Relaxed);
                     receiver.shutdown(Shutdown::Both)
@@ -169,7 +163,7 @@ impl Cluster {
         self.ask(name, "POST", path, body)
     }
 
-    /// Sends a request, and prints it with its answer.
+    /// Sends a request, and prints it with its response.
     fn ask(&self, name: &str, method: &str, path: &str, body: &str) -> String {
         let method_flag = if method == "GET" { String::new() } else { format!("-X {method} ") };
         let body_flag = match body {
@@ -179,9 +173,9 @@ impl Cluster {
         };
         let url = format!("localhost:{}{path}", port(name));
         let url = if path.contains('{') { format!("-g '{url}'") } else { url };
-        let answer = self.send(name, method, path, body);
-        println!("$ curl {method_flag}{body_flag}{url}\n{answer}");
-        answer
+        let response = self.send(name, method, path, body);
+        println!("$ curl {method_flag}{body_flag}{url}\n{response}");
+        response
     }
 
     /// Sends a request without printing it.
@@ -229,7 +223,7 @@ fn port(name: &str) -> u16 {
     8000 + name[1..].parse().unwrap_or(0)
 }
 
-/// One client for each of these nodes does the same again and again. All clients begin at the same time.
+/// Runs one client for each of these nodes, all concurrently. Each client repeats the action.
 pub fn at_once(names: &[&str], times: u32, action: impl Fn(&str) + Sync) {
     thread::scope(|scope| {
         for name in names {
@@ -238,7 +232,7 @@ pub fn at_once(names: &[&str], times: u32, action: impl Fn(&str) + Sync) {
     });
 }
 
-/// Waits until the condition holds. `false`: it did not.
+/// Waits until the condition holds. Returns `false` on a timeout.
 pub fn within(seconds: f64, mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while !condition() {
@@ -250,7 +244,7 @@ pub fn within(seconds: f64, mut condition: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// For errors that say nothing about the solution.
+/// Exits because of an error that says nothing about the solution.
 pub fn give_up(why: impl Display) -> ! {
     eprintln!("{why}");
     exit(2)

@@ -1,4 +1,4 @@
-//! One function for each exercise. It plays a scenario, and compares the answers of the nodes with the right ones.
+//! One function for each exercise. It plays a scenario, and checks the nodes' responses.
 
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
@@ -22,11 +22,11 @@ pub const EXERCISES: [(&str, Exercise); 23] = [
     ("4.1", find_the_majority),
     ("4.2", keep_what_was_sent),
     ("5.1", vote_twice),
-    ("5.2", vote_for_those_who_know),
+    ("5.2", vote_for_an_up_to_date_node),
     ("6.1", count_with_a_log),
     ("6.2", keep_what_was_confirmed),
     ("7.1", lose_a_disk),
-    ("7.2", notice_a_damaged_disk),
+    ("7.2", notice_a_corrupt_disk),
     ("8.1", read_the_latest),
     ("8.2", remember_what_is_committed),
     ("8.3", send_what_is_missing),
@@ -87,7 +87,7 @@ fn stop_a_node(store: &mut Cluster) -> Verdict {
         "`n1` has ended, and the registry still lists it.",
         "the registry needs a request that removes a node, such as `DELETE /nodes/n1`. `n1` sends it before it ends.",
     )?;
-    Ok("A node that stops on purpose can say so, and only a crash needs the time-out.")
+    Ok("A node that stops on purpose can say so, and only a crash needs the timeout.")
 }
 
 fn notice_a_death_sooner(store: &mut Cluster) -> Verdict {
@@ -97,7 +97,7 @@ fn notice_a_death_sooner(store: &mut Cluster) -> Verdict {
     expect(
         within(1.2, || !is_listed("n1")),
         "More than a second after its death, the registry still lists `n1`.",
-        "`SILENCE` in `src/registry.rs` is the time-out.",
+        "`SILENCE` in `src/registry.rs` is the timeout.",
     )?;
     println!("# The registry has noticed in time. Now `n2` is busy three times, for 0.4 seconds each.");
     for _ in 0..3 {
@@ -107,10 +107,10 @@ fn notice_a_death_sooner(store: &mut Cluster) -> Verdict {
         expect(
             !is_lost && !within(0.2, || !is_listed("n2")),
             "`n2` is alive, and vanished from the list for a moment.",
-            "its reports come too seldom for the new time-out. See `run` in `src/node.rs`.",
+            "its reports are too infrequent for the new timeout. See `run` in `src/node.rs`.",
         )?;
     }
-    Ok("A shorter time-out needs more messages, or living nodes count as dead.")
+    Ok("A shorter timeout needs more messages, or live nodes count as dead.")
 }
 
 fn copy_the_data_first(store: &mut Cluster) -> Verdict {
@@ -132,10 +132,10 @@ fn wait_for_the_next_leader(store: &mut Cluster) -> Verdict {
     store.start(&VOTERS);
     store.leader(&VOTERS);
     store.kill("n3");
-    let answer = store.put("n1", "/kv/colour", "green");
+    let response = store.put("n1", "/kv/colour", "green");
     expect(
-        answer == "done",
-        format!("The leader had just died, and `n1` answered `{answer}`."),
+        response == "done",
+        format!("The leader had just died, and `n1` answered `{response}`."),
         "in `write`, `n1` can wait for a tick and try again. After some ticks, it follows another leader.",
     )?;
     Ok("The nodes need time to notice a death, and a retry hides that from the client.")
@@ -151,10 +151,10 @@ fn find_the_majority(store: &mut Cluster) -> Verdict {
     store.start(&["n2", "n3"]);
     store.leader(&VOTERS);
     store.kill("n1");
-    let answer = store.put("n3", "/kv/colour", "blue");
+    let response = store.put("n3", "/kv/colour", "blue");
     expect(
-        answer == "done",
-        format!("Two of three nodes run, and the leader answered `{answer}`."),
+        response == "done",
+        format!("Two of three nodes run, and the leader answered `{response}`."),
         "with three nodes, the majority is two.",
     )?;
     store.start(&["n1", "n4", "n5"]);
@@ -177,8 +177,12 @@ fn keep_what_was_sent(store: &mut Cluster) -> Verdict {
     store.wait_for_colour(&VOTERS, "blue");
     store.pause("n1");
     store.pause("n2");
-    let answer = store.put("n3", "/kv/colour", "green");
-    expect(answer != "done", "`n3` answered `done` without a majority.", "it cannot promise that the change counts.")?;
+    let response = store.put("n3", "/kv/colour", "green");
+    expect(
+        response != "done",
+        "`n3` answered `done` without a majority.",
+        "it cannot promise that the change counts.",
+    )?;
     store.resume("n1");
     store.resume("n2");
     let colours = store.wait_for_colour(&VOTERS, "green");
@@ -200,7 +204,7 @@ fn vote_twice(store: &mut Cluster) -> Verdict {
     expect(
         second == "yes",
         format!("`n1` answered the second one `{second}`. For this experiment, it should vote for both."),
-        "find the rule for *once in each term* in `answer`, and make an exception for `n1`.",
+        "find the rule for *once in each term* in `handle`, and make an exception for `n1`.",
     )?;
     println!("# `n2` and `n3` campaign at the same moment, until both win.");
     let mut leaders = Vec::new();
@@ -214,7 +218,7 @@ fn vote_twice(store: &mut Cluster) -> Verdict {
     Ok("With two leaders in one term, no node can tell whose messages are old.")
 }
 
-fn vote_for_those_who_know(store: &mut Cluster) -> Verdict {
+fn vote_for_an_up_to_date_node(store: &mut Cluster) -> Verdict {
     store.start(&["n1", "n2"]);
     store.leader(&["n1", "n2"]);
     store.put("n1", "/kv/colour", "blue");
@@ -300,24 +304,24 @@ fn lose_a_disk(store: &mut Cluster) -> Verdict {
     Ok("A voter confirms that the candidate lacks nothing, and a node that has lost its disk cannot.")
 }
 
-fn notice_a_damaged_disk(store: &mut Cluster) -> Verdict {
+fn notice_a_corrupt_disk(store: &mut Cluster) -> Verdict {
     store.start(&VOTERS);
     store.leader(&VOTERS);
     store.put("n1", "/kv/colour", "blue");
     store.wait_for_colour(&["n3"], "blue");
     VOTERS.iter().for_each(|name| store.kill(name));
-    store.damage_disk("n3", "blue", "glue");
+    store.corrupt_disk("n3", "blue", "glue");
     store.spawn("n3");
     expect(
         store.ends("n3"),
         format!("`n3` runs, and answers `{}`.", store.send("n3", "GET", "/kv/colour", "")),
         "`save` can write a hash of the text before the text itself, and `open` can compare it.",
     )?;
-    println!("# `n3` has noticed it. The other two have undamaged files.");
+    println!("# `n3` has noticed it. The other two have intact files.");
     store.start(&["n1", "n2"]);
     store.leader(&["n1", "n2"]);
     let colour = store.get("n1", "/kv/colour");
-    expect(colour == "blue", format!("`n1` answered `{colour}`."), "a file without damage must still be read.")?;
+    expect(colour == "blue", format!("`n1` answered `{colour}`."), "an intact file must still be read.")?;
     Ok("A node that stops can be replaced, but a wrong value can spread.")
 }
 
@@ -330,7 +334,7 @@ fn read_the_latest(store: &mut Cluster) -> Verdict {
     expect(
         colour == "blue",
         format!("`{}` answered `{colour}` instead of `blue`.", others[0]),
-        "a node that does not lead passes the request on to the leader, like a write.",
+        "a node that does not lead forwards the request to the leader, like a write.",
     )?;
     store.pause(old);
     println!("# A client asks `{old}` for the latest colour, and has to wait.");
@@ -426,7 +430,7 @@ fn ask_another_voter(store: &mut Cluster) -> Verdict {
     expect(
         colour == "blue",
         format!("`n1` had just died, and `n4` answered `{colour}`. `n2` and `n3` have the colour."),
-        "in `answer`, `n4` passes the request on to the first voter in its list. If that fails, it can try another.",
+        "in `handle`, `n4` forwards the request to the first voter in its list. If that fails, it can try another.",
     )?;
     Ok("Gossip is always a little old, so a node must be ready to ask another one.")
 }
@@ -464,11 +468,11 @@ fn stand_in(store: &mut Cluster) -> Verdict {
     let alive = ["n1", "n2", "n3"].into_iter().find(|name| !dead.contains(name)).unwrap();
     within(5.0, || dead.iter().all(|name| !store.send(alive, "GET", "/nodes", "").contains(name)));
     println!("# `{alive}` has noticed that two of the owners are dead.");
-    let answer = store.put(alive, "/d/cart", "milk,eggs");
+    let response = store.put(alive, "/d/cart", "milk,eggs");
     expect(
-        answer == "done",
-        format!("Three of five nodes run, and `{alive}` answered `{answer}`."),
-        "let only living nodes have places on the ring. Then others become owners.",
+        response == "done",
+        format!("Three of five nodes run, and `{alive}` answered `{response}`."),
+        "let only live nodes have positions on the ring. Then others become owners.",
     )?;
     Ok("Other nodes can replace dead owners, but if those are only cut off, both sides take writes.")
 }
@@ -498,12 +502,12 @@ fn merge_siblings(store: &mut Cluster) -> Verdict {
     store.put("n3", &format!("/d/cart/{seen}"), "milk,bread");
     let cart = store.get("n1", "/d/cart");
     let values: Vec<_> = cart.lines().skip(1).collect();
-    let mut articles: Vec<_> = values.iter().flat_map(|value| value.split(',')).collect();
-    articles.sort();
+    let mut items: Vec<_> = values.iter().flat_map(|value| value.split(',')).collect();
+    items.sort();
     expect(
-        values.len() == 1 && articles == ["bread", "eggs", "milk"],
+        values.len() == 1 && items == ["bread", "eggs", "milk"],
         format!("The cart should have one line with milk, eggs and bread. It has: {}.", values.join(" and ")),
-        "in `GET /d/KEY`, put the articles of all values into a `BTreeSet`.",
+        "in `GET /d/KEY`, put the items of all values into a `BTreeSet`.",
     )?;
     Ok("A store that knows what its values mean can merge them.")
 }
@@ -516,7 +520,7 @@ fn count_without_a_leader(store: &mut Cluster) -> Verdict {
     expect(
         writes != "not found",
         "`n1` does not know the path `/count/page`.",
-        "`answer` in `src/node.rs` must pass `count` on to `answer_ring` in `src/ring.rs`, which must answer it.",
+        "`handle` in `src/node.rs` must pass `count` to `handle_ring` in `src/ring.rs`, which must answer it.",
     )?;
     expect(
         writes == "60",

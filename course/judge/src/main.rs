@@ -1,4 +1,4 @@
-//! Judges a solution of an exercise: `judge 5.1 ../muster-course`.
+//! Judges a solution of an exercise: `judge 5.1`, in the directory of the store.
 //!
 //! The exit code is 0 for a solution, and 1 if the store does not pass yet. It is 2 if the judge could not run the
 //! exercise.
@@ -6,7 +6,6 @@
 mod cluster;
 mod exercises;
 
-use std::path::Path;
 use std::process::ExitCode;
 
 use cluster::{Cluster, give_up};
@@ -14,12 +13,12 @@ use exercises::EXERCISES;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [number, course] = &args[..] else { give_up("usage: course/exercise LESSON.EXERCISE") };
+    let [number] = &args[..] else { give_up("usage: ./exercise LESSON.EXERCISE") };
     let Some((_, exercise)) = EXERCISES.iter().find(|(known, _)| known == number) else {
         give_up(format!("There is no exercise {number}."))
     };
     let lesson = number.split('.').next().unwrap().parse().unwrap();
-    match exercise(&mut Cluster::new(lesson, Path::new(course))) {
+    match exercise(&mut Cluster::new(lesson)) {
         Ok(idea) => {
             println!("\nSolved. {idea}");
             ExitCode::SUCCESS
