@@ -21,15 +21,17 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     cluster.client().ring().put("k", "v").await.unwrap();
     let mut browser = Browser::start();
     browser.open(&cluster.nodes[0].url("/"));
-    browser.shows(".facts", "3 of 3");
+    browser.shows(".stats", "3 of 3");
     browser.shows(".zones h2", "Zone west");
     browser.shows(".node.good", "leader");
     browser.shows(".legend", "99th percentile");
     browser.shows(".dygraph-axis-label-x", ":");
+    browser.shows(".dygraph-axis-label-y", " ms");
+    browser.shows(".dygraph-axis-label-y", "/s");
     browser.fits("healthy", ".finding");
 
     cluster.nodes[2].kill();
-    browser.shows("#verdict.warning", "No answer from 1 node");
+    browser.shows("#verdict.warning", "1 node not responding");
     browser.shows(".node.critical", "down");
     let finding = "no further failure is tolerated";
     browser.shows(".finding", finding);
@@ -37,20 +39,20 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     browser.fits("dead-node", ".node.critical");
     browser.until("document.querySelector('.node.good').click(), true");
     browser.shows("td", "connected");
-    browser.fits("node", ".facts");
+    browser.fits("node", ".stats");
     browser.click("Ring");
     browser.shows("td", "n3 down");
     browser.fits("ring", "td");
 
     browser.click("Health");
     cluster.nodes[1].process.pause();
-    browser.shows("#verdict.critical", "Requests fail");
+    browser.shows("#verdict.critical", "Requests are failing");
     browser.shows(".finding", "1 of 3 voters are alive");
-    browser.shows(".facts", "No leader");
+    browser.shows(".stats", "No leader");
     browser.fits("no-majority", ".finding");
 
     cluster.nodes[0].kill();
-    browser.shows("#notice", "This node does not answer. The data is from");
+    browser.shows("#notice", "This node is not responding. The data is from");
     browser.shows("#verdict", "Health unknown");
 }
 
@@ -69,6 +71,8 @@ async fn keys_are_browsed_compared_and_changed() {
     client.put("web/mode", r#"{"color":"<b>green</b>","size":1}"#).await.unwrap();
     let mut browser = Browser::start();
     browser.open(&cluster.nodes[0].url("/#/keys"));
+    // Sizes include the names: 120 empty keys with names of 8 bytes.
+    browser.shows("tr", "jobs/\t120\t960 B");
     browser.fits("keys", "td");
     for text in [r"\xff&", "Edit", "Save"] {
         browser.click(text);
@@ -82,7 +86,7 @@ async fn keys_are_browsed_compared_and_changed() {
     browser.fits("key", "ins");
 
     browser.click(&first.to_string());
-    browser.shows("p", "Saving it brings it back");
+    browser.shows("p", "Saving it restores it");
     browser.click("Edit");
     browser.click("Save");
     browser.shows("ins", "blue");
@@ -104,11 +108,73 @@ async fn keys_are_browsed_compared_and_changed() {
         client.ring().put("carts/1", value).context("none").await.unwrap();
     }
     browser.open(&cluster.nodes[0].url("/#/keys?keyspace=ring"));
+    browser.click("Calculate sizes");
+    browser.shows("tr", "carts/\t1\t18 B");
     browser.click("carts/");
     browser.click("1");
     browser.shows("del", "apples");
     browser.click("Delete");
     browser.shows("small", "This key does not exist");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn advice_links_to_the_manual_and_cannot_inject_markup() {
+    let cluster = Cluster::start(1).await;
+    let mut browser = Browser::start();
+    browser.open(&cluster.nodes[0].url("/"));
+    browser.click("the guide to securing a cluster");
+    browser.shows("article code", "--secret");
+    browser.fits("manual", "article");
+
+    let advice = "Run `<b>x</b>`, see https://evil.example or docs/unknown.md.";
+    let html = browser.evaluate(&format!(
+        "import('/dashboard/lib/markup.js').then(markup => {{
+            const parent = document.createElement('p');
+            parent.append(...markup.renderAdvice({advice:?}));
+            return parent.innerHTML;
+        }})"
+    ));
+    assert_eq!(
+        html,
+        "Run <code>&lt;b&gt;x&lt;/b&gt;</code>, see https://evil.example or <code>docs/unknown.md</code>."
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_page_defines_no_globals_and_runs_no_stored_script() {
+    let cluster = Cluster::start(1).await;
+    cluster.client().put("evil.js", "").content_type("text/javascript").await.unwrap();
+    let mut browser = Browser::start();
+    browser.open(&cluster.nodes[0].url("/"));
+    browser.shows(".legend", "median");
+    let globals = "(() => {
+        const names = Object.keys(window);
+        const blank = document.body.appendChild(document.createElement('iframe')).contentWindow;
+        return names.filter(name => !(name in blank)).join();
+    })()";
+    assert_eq!(browser.evaluate(globals), "");
+
+    let load_stored_script = "new Promise(resolve => document.body.append(Object.assign(
+        document.createElement('script'),
+        {src: '/kv/evil.js', onload: () => resolve('loaded'), onerror: () => resolve('blocked')},
+    )))";
+    assert_eq!(browser.evaluate(load_stored_script), "blocked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn a_lock_names_its_holder() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    cluster.http.post(node.url("/locks/backup"), &json!({"ttl": "1h", "text": "<i>worker-7</i>"})).ok().await;
+    cluster.http.post(node.url("/locks/nightly"), &json!({"ttl": "1h"})).ok().await;
+    let mut browser = Browser::start();
+    browser.open(&node.url("/#/leases"));
+    browser.shows("tr", "backup\t<i>worker-7</i>");
+    browser.shows("tr", "nightly\tunnamed");
+    browser.fits("locks", ".holder");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -180,6 +180,7 @@ routes! {
     Metrics "/metrics" { GET | HEAD by Anyone as Health => metrics::get(app, request), }
     OpenApi "/openapi.json" { GET | HEAD by Anyone as Health => openapi::get(request), }
     Dashboard "/" { GET | HEAD by User as Local => dashboard::get(request), }
+    DashboardFile "/dashboard/{file}" with slashes { GET by User as Local => dashboard::file(request, part), }
 }
 
 impl Route {

@@ -1,29 +1,48 @@
 // Shows the view that the URL names, such as #/key?keyspace=kv&key=config/color.
+//
+// A view is a function that takes the URL's parameters and an AbortSignal, and returns elements. The signal fires when
+// the user leaves the view.
 
-// Each view, with the tab to which it belongs.
-const VIEWS = {
-  "#/": [healthView, "#/"],
-  "#/node": [nodeView, "#/"],
-  "#/keys": [keysView, "#/keys"],
-  "#/key": [keyView, "#/keys"],
-  "#/events": [eventsView, "#/events"],
-  "#/usage": [usageView, "#/usage"],
-  "#/leases": [leasesView, "#/leases"],
-  "#/ring": [ringView, "#/ring"],
+import { setChildren } from "./lib/dom.js";
+import { pollHealth } from "./lib/health.js";
+import { parseQuery } from "./lib/navigation.js";
+import { eventsView } from "./views/events.js";
+import { showHealthInHeader } from "./views/header.js";
+import { keyView } from "./views/key.js";
+import { keysView } from "./views/keys.js";
+import { leasesView } from "./views/leases.js";
+import { manualView } from "./views/manual.js";
+import { nodeView } from "./views/node.js";
+import { overviewView } from "./views/overview.js";
+import { ringView } from "./views/ring.js";
+import { usageView } from "./views/usage.js";
+
+const ROUTES = {
+  "#/": { view: overviewView, tab: "#/" },
+  "#/node": { view: nodeView, tab: "#/" },
+  "#/manual": { view: manualView, tab: "#/" },
+  "#/keys": { view: keysView, tab: "#/keys" },
+  "#/key": { view: keyView, tab: "#/keys" },
+  "#/events": { view: eventsView, tab: "#/events" },
+  "#/usage": { view: usageView, tab: "#/usage" },
+  "#/leases": { view: leasesView, tab: "#/leases" },
+  "#/ring": { view: ringView, tab: "#/ring" },
 };
 
-let openView = null;
+let viewController = null;
 
 function showView() {
   const [path, query = ""] = location.hash.split("?");
-  const parameters = Object.fromEntries(query.split("&").map(pair => pair.split("=").map(unescaped)));
-  const [view, tab] = VIEWS[path] ?? VIEWS["#/"];
-  for (const one of document.querySelectorAll("nav a")) one.ariaCurrent = one.hash === tab ? "page" : null;
-  openView?.abort();
-  openView = new AbortController();
-  fill(document.querySelector("main"), view(parameters, openView.signal));
+  const { view, tab } = ROUTES[path] ?? ROUTES["#/"];
+  for (const link of document.querySelectorAll("nav a")) {
+    link.ariaCurrent = link.hash === tab ? "page" : null;
+  }
+  viewController?.abort();
+  viewController = new AbortController();
+  setChildren(document.querySelector("main"), view(parseQuery(query), viewController.signal));
 }
 
 addEventListener("hashchange", showView);
 showView();
-followHealth();
+showHealthInHeader();
+pollHealth();

@@ -1,7 +1,15 @@
-//! `/`: the dashboard, one page that reads its data from the other calls.
+//! The dashboard: the page at `/`, and the files under `/dashboard/` that it loads.
 //!
-//! Names and reasons on it come from other nodes, so the page only ever sets text. Its policy allows one style and one
-//! script, which carry a new nonce in every response. Injected code does not run.
+//! ```text
+//! page.html ──> main.js ──> views/*.js ──> lib/*.js ──> the node's HTTP API
+//! ```
+//!
+//! The scripts are plain ES modules without a build step. Add a new module to [`FILES`], and format it with
+//! `prettier --print-width 120 --write main.js lib views style.css`.
+//!
+//! - The page shows names and values that other nodes and clients chose, so it only ever sets text, never HTML.
+//! - The content security policy allows only the style and the script that carry the response's nonce, and the modules
+//!   that this script imports. It must not allow `'self'`, because `/kv` serves whatever clients have stored.
 
 use actix_web::http::header::{self, HeaderValue};
 use actix_web::{HttpRequest, HttpResponse};
@@ -12,28 +20,55 @@ use super::error::ApiError;
 use super::openapi::responses::*;
 use super::query::Query;
 
+/// Wraps a vendored UMD library in an ES module. The library finds `module.exports`, so it defines no global.
+macro_rules! umd_as_module {
+    ($path:literal) => {
+        concat!(
+            "/*\n",
+            include_str!("vendor/LICENSES"),
+            "*/\nconst exports = {}, module = { exports };\n",
+            include_str!($path),
+            "\nexport default module.exports;\n",
+        )
+    };
+}
+
+/// The path under `/dashboard/` and the content of each file.
+const FILES: &[(&str, &str)] = &[
+    ("main.js", include_str!("main.js")),
+    ("lib/api.js", include_str!("lib/api.js")),
+    ("lib/bytes.js", include_str!("lib/bytes.js")),
+    ("lib/dom.js", include_str!("lib/dom.js")),
+    ("lib/format.js", include_str!("lib/format.js")),
+    ("lib/health.js", include_str!("lib/health.js")),
+    ("lib/markup.js", include_str!("lib/markup.js")),
+    ("lib/navigation.js", include_str!("lib/navigation.js")),
+    ("lib/value.js", include_str!("lib/value.js")),
+    ("views/charts.js", include_str!("views/charts.js")),
+    ("views/editor.js", include_str!("views/editor.js")),
+    ("views/events.js", include_str!("views/events.js")),
+    ("views/header.js", include_str!("views/header.js")),
+    ("views/key.js", include_str!("views/key.js")),
+    ("views/keys.js", include_str!("views/keys.js")),
+    ("views/leases.js", include_str!("views/leases.js")),
+    ("views/manual.js", include_str!("views/manual.js")),
+    ("views/node.js", include_str!("views/node.js")),
+    ("views/overview.js", include_str!("views/overview.js")),
+    ("views/ring.js", include_str!("views/ring.js")),
+    ("views/usage.js", include_str!("views/usage.js")),
+    ("vendor/diff.js", umd_as_module!("vendor/diff.js")),
+    ("vendor/dygraph.js", umd_as_module!("vendor/dygraph.min.js")),
+    // The manual pages that findings link to. `manual/` holds symlinks, so that `cargo package` includes the pages.
+    ("docs/internals/storage.md", include_str!("manual/storage")),
+    ("docs/operations/recovery.md", include_str!("manual/recovery")),
+    ("docs/operations/secret.md", include_str!("manual/secret")),
+];
+
 const STYLE: &str = include_str!("style.css");
 
-/// The libraries, the helpers, one file for each view, and the code that chooses the view.
-const SCRIPT: &str = concat!(
-    "/*\n",
-    include_str!("vendor/LICENSES"),
-    "*/\n",
-    include_str!("vendor/dygraph.min.js"),
-    include_str!("vendor/diff.js"),
-    include_str!("common.js"),
-    include_str!("health.js"),
-    include_str!("charts.js"),
-    include_str!("keys.js"),
-    include_str!("key.js"),
-    include_str!("events.js"),
-    include_str!("usage.js"),
-    include_str!("leases.js"),
-    include_str!("ring.js"),
-    include_str!("main.js"),
-);
-
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+const JAVASCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 /// The dashboard.
 #[cfg_attr(test, utoipa::path(
@@ -55,5 +90,70 @@ pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError>
         .insert_header((header::CONTENT_SECURITY_POLICY, policy))
         .insert_header((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
         .insert_header((header::REFERRER_POLICY, "no-referrer"))
-        .body(format!(include_str!("page.html"), nonce = nonce, style = STYLE, script = SCRIPT)))
+        .body(format!(include_str!("page.html"), nonce = nonce, style = STYLE)))
+}
+
+/// Read a file of the dashboard.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/dashboard/{file}", tag = "operation", operation_id = "dashboardFile",
+    params(("file" = String, Path, description = "A script or a manual page. Paths may change in any release.")),
+    responses(
+        (status = 200, description = "The file.", content((String = "text/javascript"), (String = "text/plain"))),
+        BadRequest, NotFound, Overloaded,
+    ),
+))]
+pub(super) async fn file(request: &HttpRequest, path: &str) -> Result<HttpResponse, ApiError> {
+    Query::none(request)?;
+    let Some(content) = find_file(path) else {
+        return Err(ApiError::no_such_path(request.path()));
+    };
+    let content_type = if path.ends_with(".js") { JAVASCRIPT } else { TEXT };
+    Ok(HttpResponse::Ok()
+        .insert_header((header::CONTENT_TYPE, content_type))
+        .insert_header((header::X_CONTENT_TYPE_OPTIONS, "nosniff"))
+        .body(content))
+}
+
+fn find_file(path: &str) -> Option<&'static str> {
+    let (_, content) = FILES.iter().find(|(name, _)| *name == path)?;
+    Some(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the dashboard's own modules, without the vendored libraries.
+    fn own_modules() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+        FILES.iter().filter(|(path, _)| path.ends_with(".js") && !path.starts_with("vendor/"))
+    }
+
+    #[test]
+    fn every_imported_module_and_linked_page_is_served() {
+        for (path, source) in own_modules() {
+            let directory = path.trim_end_matches(|character| character != '/');
+            for literal in source.split('"') {
+                // Modules are at most one directory deep, so `../` always leads to the root.
+                let target = if let Some(name) = literal.strip_prefix("./") {
+                    format!("{directory}{name}")
+                } else if let Some(name) = literal.strip_prefix("../") {
+                    name.to_owned()
+                } else if literal.starts_with("docs/") {
+                    literal.to_owned()
+                } else {
+                    continue;
+                };
+                assert!(find_file(&target).is_some(), "{path} refers to {target}, which is not in FILES");
+            }
+        }
+    }
+
+    #[test]
+    fn no_module_parses_html() {
+        for (path, source) in own_modules() {
+            for api in ["innerHTML", "outerHTML", "insertAdjacentHTML", "setHTML", "DOMParser", "document.write"] {
+                assert!(!source.contains(api), "{path} uses {api}");
+            }
+        }
+    }
 }

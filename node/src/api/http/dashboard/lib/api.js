@@ -1,0 +1,44 @@
+// Calls the HTTP API of the node that served the page.
+
+import { toHex } from "./bytes.js";
+
+const DEFAULT_TIMEOUT_MS = 8000;
+
+/** An error response, as opposed to a network error or a timeout. */
+export class ApiError extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** Sends a request with the options of `fetch`. A `signal` replaces the default timeout. Throws unless it succeeds. */
+export async function request(path, options) {
+  // A relative URL would inherit any password in the page's URL, and `fetch` rejects URLs with credentials.
+  const response = await fetch(location.origin + path, { signal: AbortSignal.timeout(DEFAULT_TIMEOUT_MS), ...options });
+  if (!response.ok) {
+    const body = await response.json();
+    throw new ApiError(response.status, body.error.message);
+  }
+  return response;
+}
+
+export async function requestJson(path, options) {
+  const response = await request(path, options);
+  return response.json();
+}
+
+/** Appends a query to a path. Parameters are byte strings, numbers or `true`. Falsy parameters are left out. */
+export function withQuery(path, parameters = {}) {
+  const pairs = [];
+  for (const [name, value] of Object.entries(parameters)) {
+    if (value) {
+      pairs.push(`${name}=${percentEncode(String(value)).replaceAll("%2f", "/")}`);
+    }
+  }
+  return pairs.length > 0 ? `${path}?${pairs.join("&")}` : path;
+}
+
+export function percentEncode(bytes) {
+  return bytes.replace(/[^\w.~-]/g, (byte) => `%${toHex(byte)}`);
+}

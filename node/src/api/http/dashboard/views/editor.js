@@ -1,0 +1,85 @@
+// Shows one version of a key, with buttons to edit and delete the key.
+
+import { percentEncode, request } from "../lib/api.js";
+import { decodeUtf8, printable, toUint8Array } from "../lib/bytes.js";
+import { button, div, element, errorMessage, setChildren, small } from "../lib/dom.js";
+import { formatDuration, formatSize } from "../lib/format.js";
+import { navigate, reloadView } from "../lib/navigation.js";
+import { formatValue } from "../lib/value.js";
+
+/**
+ * `target` is `{keyspace, key, exists, headers}`, where `headers` are sent with every write. `version` is a history
+ * event or a ring sibling, or undefined if the key has neither.
+ */
+export function keyEditor(target, version) {
+  const hasValue = typeof version?.value === "string";
+  const content = div("");
+  const errorArea = div("");
+  const editButton = button(hasValue ? "Edit" : "Create", () => showEditForm(target, version, content, errorArea));
+  const deleteButton = target.exists && button("Delete", () => confirmAndDelete(target, errorArea));
+  setChildren(content, hasValue && element("pre", {}, formatValue(version)), div("tools", editButton, deleteButton));
+  return [small(hasValue ? describeVersion(version) : "This key does not exist."), content, errorArea];
+}
+
+function describeVersion(version) {
+  const bytes = atob(version.value);
+  const details = [formatSize(bytes.length)];
+  if (decodeUtf8(bytes) === null) {
+    details.push("binary");
+  }
+  if (version.content_type) {
+    details.push(version.content_type);
+  }
+  if (version.lease) {
+    details.push(`lease ${version.lease} (saving removes it)`);
+  } else if (version.ttl_ms) {
+    details.push(`TTL ${formatDuration(version.ttl_ms)} (saving removes it)`);
+  }
+  return details.join(", ");
+}
+
+function showEditForm(target, version, content, errorArea) {
+  const bytes = atob(version?.value ?? "");
+  const text = decodeUtf8(bytes);
+  // A textarea would alter binary data and carriage returns, so such values can only be saved unchanged.
+  const readOnly = text === null || text.includes("\r");
+  const input = element("textarea", {
+    value: text ?? formatValue(version),
+    rows: 14,
+    readOnly,
+    ariaLabel: "Value",
+    spellcheck: false,
+  });
+
+  const headers = { ...target.headers };
+  if (version?.content_type) {
+    headers["Content-Type"] = version.content_type;
+  }
+  const saveButton = button("Save", () => {
+    const body = readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value);
+    writeKey(target, { method: "PUT", headers, body }, errorArea);
+  });
+  setChildren(content, input, div("tools", saveButton, button("Cancel", reloadView)));
+  input.focus();
+}
+
+function confirmAndDelete(target, errorArea) {
+  const warning = target.keyspace === "ring" ? " The ring has no history, so this cannot be undone." : "";
+  if (confirm(`Delete the key "${printable(target.key)}"?${warning}`)) {
+    writeKey(target, { method: "DELETE", headers: target.headers }, errorArea);
+  }
+}
+
+async function writeKey({ keyspace, key }, options, errorArea) {
+  const base = keyspace === "ring" ? "/d/" : "/kv/";
+  try {
+    await request(base + percentEncode(key), options);
+    // The user may have moved on to another view during a slow write.
+    if (errorArea.isConnected) {
+      navigate("key", { keyspace, key });
+    }
+  } catch (error) {
+    const message = error.status === 412 ? "Another client has changed this key. Reload the page." : error.message;
+    setChildren(errorArea, errorMessage(message));
+  }
+}

@@ -1,0 +1,71 @@
+// A live list of the changes under a prefix of /kv.
+
+import { withQuery } from "../lib/api.js";
+import { parseKey, previewValue } from "../lib/bytes.js";
+import { button, element, loadEvery, section, setChildren, span, table } from "../lib/dom.js";
+import { keyLink, prefixForm } from "../lib/navigation.js";
+
+const MAX_EVENTS = 100;
+const REDRAW_MS = 250;
+
+export function eventsView({ prefix = "" }, signal) {
+  const watch = new Watch(prefix);
+  signal.addEventListener("abort", () => watch.stop("note", "Stopped"));
+  const form = prefixForm("events", { prefix }, "Watch");
+  form.append(button("Stop", () => watch.stop("note", "Stopped")));
+  // Redraw on a timer instead of for each event, so that a busy prefix cannot freeze the page.
+  const list = loadEvery(REDRAW_MS, signal, () => renderEvents(watch.events));
+  return section("", form, watch.status, list);
+}
+
+class Watch {
+  /** The most recent events, newest first. */
+  events = [];
+  status = element("p", { role: "status" });
+  #source;
+
+  constructor(prefix) {
+    // After a network error, EventSource reconnects and resumes from the last event by itself.
+    this.#source = new EventSource(location.origin + withQuery("/watch", { prefix }));
+    this.#source.addEventListener("open", () => this.#showStatus("good", "Watching"));
+    this.#source.addEventListener("error", () => this.#handleError());
+    this.#source.addEventListener("put", (message) => this.#handleChange(message));
+    this.#source.addEventListener("delete", (message) => this.#handleChange(message));
+    this.#source.addEventListener("compacted", () => this.stop("critical", "Stopped: the next events were compacted."));
+  }
+
+  stop(tone, reason) {
+    this.#source.close();
+    this.#showStatus(tone, reason);
+  }
+
+  #handleChange(message) {
+    const event = JSON.parse(message.data);
+    this.events.unshift({ ...event, value: previewValue(event.value) });
+    if (this.events.length > MAX_EVENTS) {
+      this.events.pop();
+    }
+  }
+
+  #handleError() {
+    if (this.#source.readyState === EventSource.CLOSED) {
+      this.#showStatus("critical", "The node rejected the watch. Choose a prefix that you have permission to read.");
+    } else {
+      this.#showStatus("warning", "Reconnecting");
+    }
+  }
+
+  #showStatus(tone, text) {
+    setChildren(this.status, span(tone, text));
+  }
+}
+
+function renderEvents(events) {
+  const rows = events.map((event) => [
+    String(event.modify_revision),
+    event.type,
+    keyLink(parseKey(event.key)),
+    event.value,
+  ]);
+  return table(["Revision", "Change", "Key", "Value"], rows, "No key has changed yet.");
+}

@@ -1,0 +1,59 @@
+// The health verdict above every view, and the notice that appears when this node stops responding.
+
+import { ApiError } from "../lib/api.js";
+import { updateChildren } from "../lib/dom.js";
+import { formatCount } from "../lib/format.js";
+import { countNodesUp, onHealth } from "../lib/health.js";
+import { dashboardLink } from "../lib/navigation.js";
+
+export function showHealthInHeader() {
+  const verdict = document.getElementById("verdict");
+  const notice = document.getElementById("notice");
+  onHealth((health, error) => {
+    const { tone, text } = error ? { tone: "critical", text: "Health unknown" } : verdictOf(health);
+    verdict.className = tone;
+    verdict.textContent = text;
+    document.title = `${text} - Muster`;
+
+    notice.hidden = !error;
+    document.body.classList.toggle("outdated", Boolean(error));
+    if (error) {
+      updateChildren(notice, describeFailedPoll(health, error));
+    }
+  });
+}
+
+function verdictOf(health) {
+  const problems = health.findings.filter((finding) => finding.level !== "note");
+  const unreachable = health.members.length - countNodesUp(health);
+  if (problems.some((problem) => problem.level === "critical")) {
+    return { tone: "critical", text: "Requests are failing" };
+  }
+  if (unreachable > 0) {
+    return { tone: "warning", text: `${formatCount(unreachable, "node")} not responding` };
+  }
+  if (problems.length > 0) {
+    return { tone: "warning", text: formatCount(problems.length, "warning") };
+  }
+  if (health.unasked.length > 0) {
+    return { tone: "note", text: "Upgrade not finished" };
+  }
+  return { tone: "good", text: "All is well" };
+}
+
+function describeFailedPoll(lastHealth, error) {
+  const problem =
+    error instanceof ApiError ? `This node returned an error: ${error.message}.` : "This node is not responding.";
+  if (!lastHealth) {
+    return problem;
+  }
+  const parts = [problem, ` The data is from ${lastHealth.receivedAt.toLocaleTimeString()}.`];
+  const others = lastHealth.members.filter((member) => member.id !== lastHealth.local);
+  if (others.length > 0) {
+    parts.push(
+      " Try another node:",
+      others.map((member) => [" ", dashboardLink(member.http)]),
+    );
+  }
+  return parts;
+}

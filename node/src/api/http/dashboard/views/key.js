@@ -1,0 +1,80 @@
+// One key: its value, its history in /kv or its siblings in the ring, and the differences between them.
+
+import { percentEncode, requestJson, withQuery } from "../lib/api.js";
+import { previewValue } from "../lib/bytes.js";
+import { loadOnce, paragraph, section, span, table } from "../lib/dom.js";
+import { breadcrumbs, link } from "../lib/navigation.js";
+import { renderDiff } from "../lib/value.js";
+import { keyEditor } from "./editor.js";
+
+const HISTORY_PAGE_SIZE = 20;
+
+export function keyView({ keyspace = "kv", key = "", revision }) {
+  const content = loadOnce(() => (keyspace === "ring" ? loadRingKey(key) : loadKvKey(key, revision)));
+  return [breadcrumbs("keys", keyspace, key), content];
+}
+
+/** Shows a key as of a revision, or its latest version if `revision` is undefined. */
+async function loadKvKey(key, revision) {
+  const history = await requestHistory(key, { revision, limit: HISTORY_PAGE_SIZE });
+  const [shown, previous] = history.events;
+  let latest = shown;
+  if (revision) {
+    const { events } = await requestHistory(key, { limit: 1 });
+    latest = events[0];
+  }
+
+  // Make writes conditional, so that they fail if another client changes the key after this read.
+  const exists = latest?.type === "put";
+  const headers = exists ? { "If-Match": `"${latest.modify_revision}"` } : { "If-None-Match": "*" };
+  const editor = keyEditor({ keyspace: "kv", key, headers, exists }, shown);
+  if (!shown) {
+    return section("", editor);
+  }
+
+  const isOld = shown.modify_revision !== latest?.modify_revision;
+  const notice =
+    isOld && paragraph("This is not ", link("the latest version", "key", { key }), ". Saving it restores it.");
+  return [
+    section(`Revision ${shown.modify_revision}`, notice, editor),
+    previous && section(`Changes since revision ${previous.modify_revision}`, renderDiff(previous, shown)),
+    historySection(key, history),
+  ];
+}
+
+function requestHistory(key, query) {
+  return requestJson(withQuery(`/history/${percentEncode(key)}`, query));
+}
+
+function historySection(key, { events, next }) {
+  const rows = events.map((event) => [
+    link(String(event.modify_revision), "key", { key, revision: event.modify_revision }),
+    event.time && new Date(event.time).toLocaleString(),
+    event.type === "put" ? previewValue(event.value) : span("critical", "deleted"),
+  ]);
+  const older = next && link("Older changes", "key", { key, revision: next });
+  return section("History", table(["Revision", "Time", "Value"], rows), older);
+}
+
+async function loadRingKey(key) {
+  const { context, siblings } = await requestSiblings(key);
+  const [latest, ...others] = siblings;
+  const target = { keyspace: "ring", key, headers: { "Muster-Context": context }, exists: siblings.length > 0 };
+  const title =
+    others.length > 0 ? `The latest of ${siblings.length} concurrent values. Saving replaces all of them` : "";
+  return [
+    section(title, keyEditor(target, latest)),
+    others.map((other) => section("Changes from a concurrent value to the latest", renderDiff(other, latest))),
+  ];
+}
+
+async function requestSiblings(key) {
+  try {
+    return await requestJson(`/d/${percentEncode(key)}?siblings=all`);
+  } catch (error) {
+    if (error.status === 404) {
+      return { context: "none", siblings: [] };
+    }
+    throw error;
+  }
+}

@@ -1,0 +1,180 @@
+// The directories and keys under a prefix, with their sizes, in either keyspace.
+
+import { requestJson, withQuery } from "../lib/api.js";
+import { encodeUtf8, parseKey, printable } from "../lib/bytes.js";
+import {
+  button,
+  div,
+  element,
+  errorMessage,
+  loadOnce,
+  paragraph,
+  section,
+  setChildren,
+  small,
+  span,
+  table,
+} from "../lib/dom.js";
+import { formatCount, formatNumber, formatSize } from "../lib/format.js";
+import { breadcrumbs, keyLink, link, navigate, prefixForm } from "../lib/navigation.js";
+
+const PAGE_SIZE = 100;
+const MAX_REQUESTS_PER_PAGE = 25;
+
+/** /usage returns only this many groups, the largest first. */
+const MAX_USAGE_GROUPS = 500;
+
+export function keysView({ keyspace = "kv", prefix = "", after = "" }, signal) {
+  const form = prefixForm("keys", { keyspace, prefix }, "List");
+  form.append(button("New key", () => promptForNewKey(keyspace, prefix)));
+  const listing = loadOnce(() => loadListing(keyspace, prefix, after, signal));
+  return section("", form, breadcrumbs("keys", keyspace, prefix), listing);
+}
+
+function promptForNewKey(keyspace, prefix) {
+  const name = prompt("Name of the new key:", printable(prefix));
+  if (name) {
+    navigate("key", { keyspace, key: encodeUtf8(name) });
+  }
+}
+
+async function loadListing(keyspace, prefix, after, signal) {
+  let page;
+  try {
+    page = await listEntries(keyspace, prefix, after);
+  } catch (error) {
+    if (error.status === 403) {
+      return loadReadPermissions(keyspace);
+    }
+    throw error;
+  }
+  return [
+    !page.isComplete && span("warning", "Part of the ring is unavailable, so keys may be missing."),
+    page.entries.length > 0 ? renderEntries(keyspace, prefix, page.entries, signal) : small("There are no keys here."),
+    page.next && paragraph(link("Next page", "keys", { keyspace, prefix, after: page.next })),
+  ];
+}
+
+/**
+ * Lists about PAGE_SIZE keys and directories directly under a prefix. `next` is null on the last page.
+ *
+ * The API only lists keys, so this derives the directories from the keys and then skips their contents.
+ */
+async function listEntries(keyspace, prefix, after) {
+  const entries = [];
+  let isComplete = true;
+  let cursor = after;
+  for (let requests = 0; requests < MAX_REQUESTS_PER_PAGE && entries.length < PAGE_SIZE; requests++) {
+    const page = await listKeys(keyspace, { prefix, start_after: cursor, limit: PAGE_SIZE });
+    isComplete &&= page.complete;
+
+    for (const key of page.keys.map(parseKey)) {
+      if (key <= cursor) {
+        // This key is inside the directory that was just listed.
+        continue;
+      }
+      const slash = key.indexOf("/", prefix.length);
+      if (slash === -1) {
+        entries.push({ path: key, isDirectory: false });
+        cursor = key;
+      } else {
+        const directory = key.slice(0, slash + 1);
+        entries.push({ path: directory, isDirectory: true });
+        cursor = endOfDirectory(keyspace, directory);
+      }
+    }
+
+    if (page.next === null) {
+      return { entries, isComplete, next: null };
+    }
+    // Keep the cursor if skipping a directory has already moved it past the end of this page.
+    if (parseKey(page.next) > cursor) {
+      cursor = parseKey(page.next);
+    }
+  }
+  return { entries, isComplete, next: cursor };
+}
+
+async function listKeys(keyspace, query) {
+  if (keyspace === "ring") {
+    return requestJson(withQuery("/d", query));
+  }
+  const { items, next } = await requestJson(withQuery("/kv", { ...query, keys_only: true }));
+  return { keys: items.map((item) => item.key), next, complete: true };
+}
+
+/** Returns a key that sorts after the contents of a directory. Ring keys must be valid UTF-8. */
+function endOfDirectory(keyspace, directory) {
+  return directory + (keyspace === "ring" ? encodeUtf8("\u{10ffff}") : "\xff".repeat(8));
+}
+
+/** Shows the names immediately and adds the sizes later, because the node has to scan the whole prefix for them. */
+function renderEntries(keyspace, prefix, entries, signal) {
+  const rows = entries.map((entry) => ({ ...entry, keysCell: span(""), sizeCell: span("size") }));
+  const summary = div("");
+  if (keyspace === "ring") {
+    // For any prefix, the node reads the entire ring from its owners. That is too expensive to do on every click.
+    const calculate = button("Calculate sizes", () => fillInSizes(keyspace, prefix, rows, summary, signal));
+    setChildren(summary, div("tools", calculate, small("This reads the entire ring.")));
+  } else {
+    fillInSizes(keyspace, prefix, rows, summary, signal);
+  }
+  const cells = rows.map((row) => [entryLink(keyspace, prefix, row), row.keysCell, row.sizeCell]);
+  return div("listing", summary, table(["Name", "Keys", "Size"], cells));
+}
+
+function entryLink(keyspace, prefix, { path, isDirectory }) {
+  const name = printable(path.slice(prefix.lastIndexOf("/") + 1)) || "(this key)";
+  if (isDirectory) {
+    return link(element("b", {}, name), "keys", { keyspace, prefix: path });
+  }
+  return link(name, "key", { keyspace, key: path });
+}
+
+async function fillInSizes(keyspace, prefix, rows, summary, signal) {
+  setChildren(summary, small("Calculating sizes …"));
+  let usage;
+  try {
+    usage = await requestJson(withQuery("/usage", { keyspace, prefix }), { signal });
+  } catch (error) {
+    setChildren(summary, errorMessage(`Could not calculate the sizes: ${error.message}`));
+    return;
+  }
+
+  const { groups, total } = usage;
+  const groupsByPath = new Map(groups.map((group) => [parseKey(group.prefix), group]));
+  for (const row of rows) {
+    const group = groupsByPath.get(row.path);
+    if (group) {
+      row.keysCell.textContent = row.isDirectory ? formatNumber(group.keys) : "";
+      row.sizeCell.textContent = formatSize(group.bytes);
+    } else if (groups.length >= MAX_USAGE_GROUPS) {
+      // The response left this entry out, so it is no larger than the last group.
+      row.sizeCell.textContent = `≤ ${formatSize(groups.at(-1).bytes)}`;
+    }
+  }
+  setChildren(summary, small(`${formatCount(total.keys, "key")}, ${formatSize(total.bytes)} of names and values`));
+}
+
+/** Lists what the user may read, for a user who may not list the requested prefix. */
+async function loadReadPermissions(keyspace) {
+  const { roles } = await requestJson("/users");
+  const rows = [];
+  for (const permission of Object.values(roles).flat()) {
+    if (permission.keyspace === keyspace && permission.access !== "write") {
+      rows.push([describePermittedKeys(keyspace, permission.keys)]);
+    }
+  }
+  return table(["You may read only"], rows, "You do not have permission to read any keys in this keyspace.");
+}
+
+function describePermittedKeys(keyspace, keys) {
+  if (keys.range) {
+    return `a range starting at ${printable(parseKey(keys.range.start))}`;
+  }
+  if (keys.key) {
+    return keyLink(parseKey(keys.key), keyspace);
+  }
+  const prefix = parseKey(keys.prefix);
+  return link(printable(prefix), "keys", { keyspace, prefix });
+}

@@ -1,0 +1,138 @@
+// One node: its tile, which the overview also shows, and its replication state, disk and connections.
+
+import { div, element, paragraph, section, small, span, stat, table } from "../lib/dom.js";
+import { formatDuration, formatLatency, formatNumber, formatSize } from "../lib/format.js";
+import { faultsOf, memberOf, nameOf, statusOf, withHealth } from "../lib/health.js";
+import { dashboardLink, viewUrl } from "../lib/navigation.js";
+
+const FAULT_LABELS = { corruption: "corrupt data", lag: "far behind", clock: "wrong clock" };
+const DOWN_LABELS = { failed: "down", left: "down (stopped)" };
+
+export function nodeView({ id }, signal) {
+  return withHealth(signal, (health) => renderNode(health, id));
+}
+
+export function nodeTile(health, member) {
+  const { tone, text } = stateOf(health, member);
+  return element(
+    "a",
+    { className: `node ${tone}`, href: viewUrl("node", { id: member.id }) },
+    element("b", {}, nameOf(health, member.id)),
+    text,
+    member.id === health.local && span("note", " (this node)"),
+    small(tileDetails(health, member)),
+  );
+}
+
+/** Returns the node's most serious problem, or its role if it is healthy. */
+function stateOf(health, member) {
+  if (health.unasked.includes(member.id)) {
+    return { tone: "note", text: "older release" };
+  }
+  const status = statusOf(health, member.id);
+  if (!status) {
+    return { tone: "critical", text: DOWN_LABELS[member.state] ?? "not responding" };
+  }
+  if (status.disk.stalled_ms) {
+    return { tone: "critical", text: "disk stalled" };
+  }
+  if (status.disk.full) {
+    return { tone: "critical", text: "disk full" };
+  }
+  if (!status.leader) {
+    return { tone: "warning", text: "no leader" };
+  }
+  const [fault] = faultsOf(health, member.id);
+  if (fault) {
+    return { tone: "warning", text: FAULT_LABELS[fault.kind] ?? "unhealthy" };
+  }
+  if (status.health?.some((observed) => observed.id === status.id && !observed.ready)) {
+    return { tone: "warning", text: "not ready" };
+  }
+  return { tone: "good", text: status.role ?? "joining" };
+}
+
+function tileDetails(health, member) {
+  const status = statusOf(health, member.id);
+  if (status) {
+    return `${formatSize(status.disk.free_bytes)} free, fsync p99 ${formatLatency(status.disk.sync_ms_p99)}`;
+  }
+  if (member.last_seen_ms !== null) {
+    return `last seen ${formatDuration(member.last_seen_ms)} ago`;
+  }
+  return null;
+}
+
+function renderNode(health, id) {
+  const member = memberOf(health, id);
+  if (!member) {
+    return section("", "This node is not a member of the cluster.");
+  }
+  const addresses = paragraph(
+    "Client address: ",
+    dashboardLink(member.http),
+    `. Peer address: ${member.peer}. Priority: ${member.priority}.`,
+  );
+  const identity = section("", div("nodes", nodeTile(health, member)), addresses, small(id));
+  const status = statusOf(health, id);
+  if (!status) {
+    return identity;
+  }
+  return [
+    identity,
+    replicationSection(status),
+    diskSection(status.disk),
+    status.leader === status.id && replicasSection(health, status),
+    connectionsSection(health, status),
+  ];
+}
+
+function replicationSection(status) {
+  const stats = [
+    stat(status.version, "release"),
+    stat(formatNumber(status.term), "term"),
+    stat(formatNumber(status.revision), "revision"),
+    stat(formatNumber(status.oldest_revision ?? 0), "oldest revision"),
+    stat(formatNumber(status.applied_index), "applied log entries"),
+  ];
+  return section("Replication", div("stats", stats));
+}
+
+function diskSection(disk) {
+  const sizes = ["log", "state", "history", "ring", "free"].map((part) =>
+    stat(formatSize(disk[`${part}_bytes`]), part),
+  );
+  return section("Disk", div("stats", sizes, stat(formatLatency(disk.sync_ms_p50), "median fsync")));
+}
+
+function replicasSection(health, status) {
+  const replicas = [...status.voters, ...status.learners];
+  const rows = replicas.map((replica) => [nameOf(health, replica.id), describeLag(replica)]);
+  return section("Replicas", table(["Node", "Entries behind"], rows));
+}
+
+function describeLag(replica) {
+  if (replica.snapshot_percent !== undefined) {
+    return `receiving a snapshot: ${replica.snapshot_percent} %`;
+  }
+  return replica.lag === null ? "" : formatNumber(replica.lag);
+}
+
+function connectionsSection(health, status) {
+  const rows = status.network.map((peer) => [
+    nameOf(health, peer.id),
+    describeConnection(peer),
+    peer.round_trip_ms !== null && formatLatency(peer.round_trip_ms),
+  ]);
+  return section("Connections", table(["Peer", "State", "Round trip"], rows, "There are no other nodes."));
+}
+
+function describeConnection(peer) {
+  if (peer.connected) {
+    return span("good", "connected");
+  }
+  if (peer.last_error) {
+    return span("critical", peer.last_error);
+  }
+  return "not needed yet";
+}

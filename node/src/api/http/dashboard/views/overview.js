@@ -1,0 +1,75 @@
+// The first screen: a summary of the cluster, its nodes by zone, the findings of `muster doctor`, and charts.
+
+import { div, element, section, small, stat } from "../lib/dom.js";
+import { formatDuration, formatNumber } from "../lib/format.js";
+import { countNodesUp, nameOf, statusOf, withHealth } from "../lib/health.js";
+import { renderAdvice } from "../lib/markup.js";
+import { activityCharts } from "./charts.js";
+import { nodeTile } from "./node.js";
+
+export function overviewView(_parameters, signal) {
+  return [
+    section("", withHealth(signal, renderSummary)),
+    section("", withHealth(signal, renderZones)),
+    section("Findings of muster doctor", withHealth(signal, renderFindings)),
+    activityCharts(signal),
+  ];
+}
+
+function renderSummary(health) {
+  // A deposed leader may not know it yet, so prefer the leader with the highest term.
+  const leaders = health.statuses.filter((status) => status.leader === status.id).sort((a, b) => b.term - a.term);
+  const status = leaders[0] ?? statusOf(health, health.local);
+  if (!status) {
+    return null;
+  }
+  const up = countNodesUp(health);
+  const total = health.members.length;
+  const tolerated = status.failures_tolerated;
+  return div(
+    "stats",
+    stat(`${up} of ${total}`, "nodes are up", up < total ? "critical" : ""),
+    leaderStat(health, status),
+    stat(
+      formatNumber(tolerated),
+      `more ${tolerated === 1 ? "failure" : "failures"} tolerated`,
+      tolerated ? "" : "warning",
+    ),
+    stat(status.keys === null ? "counting" : formatNumber(status.keys), "keys in /kv"),
+    stat(formatNumber(status.revision), "revision"),
+  );
+}
+
+function leaderStat(health, status) {
+  if (!status.leader) {
+    return stat("No leader", "writes to /kv fail", "critical");
+  }
+  return stat(nameOf(health, status.leader), `leader for ${formatDuration(status.leader_since_ms)}`);
+}
+
+function renderZones(health) {
+  const members = health.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  const zones = [...new Set(members.map((member) => member.zone))].sort();
+  const columns = [];
+  for (const zone of zones) {
+    const tiles = members.filter((member) => member.zone === zone).map((member) => nodeTile(health, member));
+    columns.push(div("", element("h2", {}, zoneTitle(zone, zones.length)), div("nodes", tiles)));
+  }
+  return div("zones", columns);
+}
+
+function zoneTitle(zone, zoneCount) {
+  if (zone) {
+    return `Zone ${zone}`;
+  }
+  return zoneCount > 1 ? "No zone" : "Nodes";
+}
+
+function renderFindings(health) {
+  return health.findings.map(renderFinding);
+}
+
+function renderFinding({ level, what, advice }) {
+  const description = div("", renderAdvice(what), advice && small(renderAdvice(advice)));
+  return div("finding", element("b", { className: level }, level), description);
+}
