@@ -1,7 +1,7 @@
 //! Certificates, keys and tokens from files. A file that changes takes effect without a restart.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, RwLock, Weak};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
 use std::{fmt, thread};
 
@@ -62,23 +62,11 @@ pub struct FileError(pub String);
 
 /// A value that is made from files, and made again when they change. If the new files cannot be used, the old value stays.
 ///
-/// One background thread checks the files of all such values, so a file that hangs blocks no user of a value.
-pub struct Renewing<T>(Arc<Watched<T>>);
-
-struct Watched<T> {
+/// Each value has a background thread that checks its files, so a file that hangs blocks no user and no other value.
+pub struct Renewing<T> {
     paths: Vec<PathBuf>,
-    make: Box<dyn Fn() -> Result<T, FileError> + Send + Sync>,
-    value: RwLock<Arc<T>>,
-    /// The contents from which `make` last ran. Only the background thread locks it.
-    contents: Mutex<Vec<Option<Vec<u8>>>>,
+    value: Arc<RwLock<Arc<T>>>,
 }
-
-trait Reload: Send + Sync {
-    fn reload_if_changed(&self);
-}
-
-/// The values that the background thread checks.
-static WATCHED: Mutex<Vec<Weak<dyn Reload>>> = Mutex::new(Vec::new());
 
 impl<T: Send + Sync + 'static> Renewing<T> {
     /// `make` reads the files at `paths`.
@@ -89,61 +77,57 @@ impl<T: Send + Sync + 'static> Renewing<T> {
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, FileError> + Send + Sync + 'static,
     ) -> Result<Self, FileError> {
-        static THREAD: Once = Once::new();
-        let contents = Mutex::new(contents(&paths));
-        let value = RwLock::new(Arc::new(make()?));
-        let watched = Arc::new(Watched { paths, make: Box::new(make), value, contents });
-        lock(&WATCHED).push(Arc::<Watched<T>>::downgrade(&watched));
-        THREAD.call_once(|| {
-            if let Err(error) = thread::Builder::new().name("reload".to_owned()).spawn(reload_forever) {
-                log::warn!("changed secrets and certificates take effect only after a restart: {error}");
+        let first_contents = contents(&paths);
+        let this = Self { paths: paths.clone(), value: Arc::new(RwLock::new(Arc::new(make()?))) };
+        if !paths.is_empty() {
+            let value = Arc::downgrade(&this.value);
+            let thread = thread::Builder::new().name("reload".to_owned());
+            if let Err(error) = thread.spawn(move || reload_on_change(&paths, first_contents, make, &value)) {
+                log::warn!("a change of {this:?} takes effect only after a restart: {error}");
             }
-        });
-        Ok(Self(watched))
+        }
+        Ok(this)
     }
 }
 
 impl<T> Renewing<T> {
     /// Returns the value. Never touches the disk.
     pub fn current(&self) -> Arc<T> {
-        self.0.value.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-impl<T: Send + Sync> Reload for Watched<T> {
-    fn reload_if_changed(&self) {
-        let now = contents(&self.paths);
-        if std::mem::replace(&mut *lock(&self.contents), now.clone()) == now {
-            return;
-        }
-        if let Some(path) = self.paths.iter().find(|path| !path.is_file()) {
-            return log::warn!("{} is missing or not a regular file; the earlier content stays in use", path.display());
-        }
-        match (self.make)() {
-            Ok(value) => {
-                *self.value.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(value);
-                log::info!("{} changed, and the new content is in use", names(&self.paths));
-            }
-            Err(error) => log::warn!("{error}; the earlier content stays in use"),
-        }
+        self.value.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl<T> fmt::Debug for Renewing<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&names(&self.0.paths))
+        f.write_str(&names(&self.paths))
     }
 }
 
-fn reload_forever() {
+/// Makes the value again whenever its files change, until it is dropped.
+fn reload_on_change<T>(
+    paths: &[PathBuf],
+    mut known: Vec<Option<Vec<u8>>>,
+    make: impl Fn() -> Result<T, FileError>,
+    value: &Weak<RwLock<Arc<T>>>,
+) {
     loop {
         thread::sleep(CHECK_INTERVAL);
-        let mut all = lock(&WATCHED);
-        all.retain(|watched| watched.strong_count() > 0);
-        let due: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
-        drop(all);
-        for watched in due {
-            watched.reload_if_changed();
+        let Some(value) = value.upgrade() else { return };
+        let current = contents(paths);
+        if current == known {
+            continue;
+        }
+        known = current;
+        if let Some(path) = paths.iter().find(|path| !path.is_file()) {
+            log::warn!("{} is missing or not a regular file; the earlier content stays in use", path.display());
+            continue;
+        }
+        match make() {
+            Ok(new) => {
+                *value.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                log::info!("{} changed, and the new content is in use", names(paths));
+            }
+            Err(error) => log::warn!("{error}; the earlier content stays in use"),
         }
     }
 }
@@ -155,10 +139,6 @@ fn contents(paths: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
 
 fn names(paths: &[PathBuf]) -> String {
     paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(" or ")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The cryptography for TLS.
