@@ -4,7 +4,8 @@
 //!
 //! - The printed address has a random token, which the first request exchanges for a cookie. Other users of the machine
 //!   lack it, and browsers do not send it with requests from other sites.
-//! - Pages on other ports of localhost count as the same site, so a request must also come from the same origin.
+//! - Browsers send cookies to all ports of a host, so the address has a random name under `localhost`, and a request must
+//!   come from the same origin.
 //! - The listener refuses foreign host names, which defeats DNS rebinding.
 
 use std::net::{SocketAddr, TcpListener};
@@ -82,7 +83,8 @@ impl Dashboard {
             .map_err(|error| Failure::new(Status::Failed, format!("cannot listen on {}: {error}", self.listen)))?;
         let address = listener.local_addr()?;
         let token = Uuid::new_v4().simple().to_string();
-        let url = format!("http://{address}/?token={token}");
+        let host = format!("{}.localhost", &Uuid::new_v4().simple().to_string()[..12]);
+        let url = format!("http://{host}:{}/?token={token}", address.port());
         let proxy = Arc::new(Proxy { client, token, cookie_name: format!("muster-{}", address.port()) });
         let routes = move |routes: &mut ServiceConfig| {
             let proxy = proxy.clone();
@@ -91,9 +93,11 @@ impl Dashboard {
                 async move { proxy.handle(request, body).await }
             }));
         };
-        let server = muster_listener::serve(listener, LIMITS, Site::default(), routes)?;
+        let server = muster_listener::serve(listener, LIMITS, Site { names: vec![host], ..Site::default() }, routes)?;
         output::line(&url)?;
-        output::remark("Open this address in a browser. Ctrl-C stops the dashboard.");
+        output::remark(&format!(
+            "Open this address in a browser. If it cannot find the host, use {address} instead. Ctrl-C stops the dashboard."
+        ));
         tokio::select! {
             ended = server => Ok(ended?),
             _ = signals.next() => Ok(()),

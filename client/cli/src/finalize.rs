@@ -2,8 +2,9 @@
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::ErrorCode;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 use crate::output;
 
 /// End an upgrade that --hold-version holds
@@ -17,7 +18,13 @@ pub(crate) struct FinalizeUpgrade {}
 
 impl FinalizeUpgrade {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
-        client.finalize_upgrade().await?;
+        if let Err(error) = client.finalize_upgrade().await {
+            // Release 3.8 does not know the call.
+            return Err(match error.code() {
+                Some(ErrorCode::NotFound) => Failure::new(Status::ConditionNotMet, "upgrade all nodes first"),
+                _ => error.into(),
+            });
+        }
         output::remark("the upgrade is finalized");
         Ok(())
     }

@@ -97,7 +97,7 @@ async fn rotate(file: &Path, force: bool, connect: &Connect) -> Result<(), Failu
         wait_for_nodes(&connect.client()?, &secrets, connect.timeout()).await?;
     }
     if next.needs_release_4() {
-        check_version(&connect.client_within(VERSION_TIMEOUT)?).await?;
+        check_version(&connect.client_within(VERSION_TIMEOUT)?, force).await?;
     }
     write_private(file, &next.to_text())?;
     // Servers that share this file accept new profiles once the command has ended.
@@ -111,14 +111,21 @@ async fn rotate(file: &Path, force: bool, connect: &Connect) -> Result<(), Failu
 }
 
 /// Refuses a file that a node could not read after a rollback. With `--force`, the cluster may be out of reach.
-async fn check_version(client: &Client) -> Result<(), Failure> {
+async fn check_version(client: &Client, force: bool) -> Result<(), Failure> {
     match client.status().await {
         Ok(status) if status.cluster_version.is_none_or(|version| version < STAGE_VERSION) => Err(Failure::new(
             Status::ConditionNotMet,
             "release 3.8 cannot read the next file. Upgrade all servers, and run `muster finalize-upgrade` first. Nothing \
              was changed",
         )),
-        Ok(_) | Err(_) => Ok(()),
+        Ok(_) => Ok(()),
+        Err(error) if force => {
+            output::remark(&format!(
+                "cannot check that no server runs release 3.8, which cannot read the next file: {error}"
+            ));
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -45,6 +45,7 @@ impl Client {
         }
         let method: Method = method.parse().map_err(|_| invalid("method"))?;
         let mut request = Request { writes: !method.is_safe(), method, body, ..Request::get(target.to_owned()) };
+        request.cluster = self.cluster_id();
         request.streams = true;
         request.slow = true;
         for (name, value) in headers {

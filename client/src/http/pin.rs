@@ -5,9 +5,9 @@
 //!
 //! The client moves to another cluster only if
 //!
-//! - a registry records that cluster, or, if no registry has a record,
+//! - a registry records that cluster, and lists a node of it, or else
 //! - a node reports that its cluster has replaced this one, or
-//! - all given endpoints belong to that cluster, and no other known node answers.
+//! - the client has no registry, all given endpoints belong to that cluster, and no other known node answers.
 //!
 //! Nodes before release 4.0 neither send nor check the id.
 
@@ -50,7 +50,9 @@ impl ClusterPin {
     pub(super) fn check(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
         let mut state = self.state();
         let Some(new) = state.id else { return Ok(()) };
-        match state.unreported.take().or(own.replace(new)) {
+        let unreported = state.unreported.take();
+        let used_so_far = own.replace(new);
+        match unreported.or(used_so_far) {
             Some(old) if old != new => Err(Error::ClusterReplaced { old, new, outcome: Outcome::NotApplied }),
             Some(_) | None => Ok(()),
         }
@@ -87,9 +89,11 @@ impl Client {
     pub(super) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, is_replacement: bool) {
         let is_the_only_one = self.routes().note_foreign(node, theirs);
         match self.find_record().await {
-            Some(record) => self.follow_record(&record),
-            None if is_replacement || is_the_only_one => self.follow(theirs),
-            None => {}
+            Some(record) if record.has_nodes => self.follow(record.id),
+            _ if is_replacement => self.follow(theirs),
+            // A registry that is down may well record this client's cluster.
+            _ if is_the_only_one && self.shared.settings.registries.is_empty() => self.follow(theirs),
+            _ => {}
         }
     }
 

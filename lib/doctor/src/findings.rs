@@ -515,7 +515,7 @@ fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
     let max = |number: fn(&Status) -> Option<u64>| nodes.iter().filter_map(|status| number(status)).max();
     let age = match max(|status| status.cluster_age_ms) {
         Some(ms) => format!("{} old", ago(Duration::from_millis(ms))),
-        None => "older than release 4.0".to_owned(),
+        None => "of unknown age".to_owned(),
     };
     let revision = max(|status| Some(status.revision)).unwrap_or_default();
     let keys =

@@ -112,8 +112,8 @@ impl Secrets {
             (Stage::Added, [_, new]) => Change::Use(new.name()),
             (Stage::Switched, [_, old]) => Change::Remove(old.name()),
             (Stage::Unknown, _) => {
-                let why = "the file has two secrets, but does not say which is new. Add the line `stage = added` if the \
-                           second is new, or `stage = switched` if the first is. Release 3.8 wrote no line after step 2";
+                let why = "the file has two secrets, but does not say which is new. If the first is new, as after step \
+                           2 with release 3.8, delete the second to finish the rotation. Otherwise add the line `stage = added`";
                 return Err(why.to_owned());
             }
             _ => return Self::added_to(&self.keyring),

@@ -41,7 +41,9 @@ const CATCH_UP: Duration = Duration::from_millis(250);
 const MAX_POWERLESS_REQUEST: usize = 64 << 10;
 
 static FAILED_LOGIN: RareWarning = RareWarning::new(module_path!());
-static DENIED_CALL: RareWarning = RareWarning::new(module_path!());
+/// Users have a limit of their own, so that strangers cannot flood their denials out of the log.
+static DENIED_USER: RareWarning = RareWarning::new(module_path!());
+static DENIED_STRANGER: RareWarning = RareWarning::new(module_path!());
 
 /// The client of a request.
 #[derive(Debug, Clone, Default)]
@@ -307,7 +309,8 @@ impl Gate {
     pub(super) fn allow_call(&self, caller: &Caller, level: Level, call: impl Display) -> Result<(), Denial> {
         let allowed = self.allow(caller, level);
         if let (Level::Root, Err(denial)) = (level, &allowed) {
-            DENIED_CALL.log(format_args!("audit: {caller} was denied {call}: {denial}"));
+            let log = if caller.author == Author::Unproven { &DENIED_STRANGER } else { &DENIED_USER };
+            log.log(format_args!("audit: {caller} was denied {call}: {denial}"));
         }
         allowed
     }

@@ -149,7 +149,7 @@ pub struct Flags {
 
     /// Keep the cluster compatible with the previous release, so that an upgrade can be rolled back with all writes.
     /// `muster finalize-upgrade` ends that, and enables the new features. Off by default: the cluster finalizes an
-    /// upgrade as soon as all nodes run the new release. See docs/operations/upgrade.md.
+    /// upgrade as soon as all nodes run the new release. See docs/operations/upgrading.md.
     #[arg(long, env = "MUSTER_HOLD_VERSION")]
     pub hold_version: bool,
 

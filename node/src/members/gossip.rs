@@ -79,8 +79,8 @@ impl Gossip {
             phase: if is_new { Phase::Joining } else { Phase::Serving },
             has_users: false,
             holds_version: flags.hold_version,
-            backup: match &context.restored {
-                Some(restored) => Some(restored.backup),
+            restore: match &context.restored {
+                Some(restored) => Some(restored.id),
                 // The other restored nodes must know this before the new cluster has applied its first entry.
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },

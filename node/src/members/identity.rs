@@ -9,7 +9,7 @@ use muster_listener::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::model::backup::BackupId;
+use crate::model::backup::RestoreId;
 use crate::storage::{KEEP_DATA_DIR, json_file};
 
 const FILE: &str = "identity.json";
@@ -47,9 +47,9 @@ struct Content {
     /// Its data is a copy for inspection, so it must not contact the cluster that the data came from.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
-    /// The backup with which it has bootstrapped its cluster.
+    /// The restore with which it has bootstrapped its cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    restored_from: Option<BackupId>,
+    restored_from: Option<RestoreId>,
     /// It has never been ready.
     #[serde(default)]
     is_new: bool,
@@ -267,14 +267,14 @@ impl Identity {
         self.change(|content| content.is_isolated = true)
     }
 
-    /// The backup with which this node has bootstrapped its cluster, if any.
-    pub fn restored_from(&self) -> Option<BackupId> {
+    /// The restore with which this node has bootstrapped its cluster, if any.
+    pub fn restored_from(&self) -> Option<RestoreId> {
         self.content.restored_from
     }
 
     /// Notes that the data of a backup has become this node's data.
-    pub fn set_restored(&mut self, backup: BackupId, has_ring: bool) -> Result<(), IdentityError> {
-        self.change(|content| (content.restored_from, content.has_ring) = (Some(backup), has_ring))
+    pub fn set_restored(&mut self, restore: RestoreId) -> Result<(), IdentityError> {
+        self.change(|content| (content.restored_from, content.has_ring) = (Some(restore), restore.has_ring))
     }
 
     /// Whether this node has never been ready.

@@ -11,7 +11,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::ClusterVersion;
-use crate::model::backup::BackupId;
+use crate::model::backup::RestoreId;
+
+/// A node that is restored this many seconds after the node that has bootstrapped its cluster is not a part of the same
+/// restore. The operator probably wants to go back to the backup again.
+const RESTORE_WINDOW_SECS: u64 = 3_600;
 
 /// The metadata of a node, which gossip carries.
 ///
@@ -44,9 +48,9 @@ pub struct NodeMetadata {
     /// Whether it runs with `--hold-version`.
     #[serde(skip)]
     pub holds_version: bool,
-    /// The file that its cluster was restored from. Before it has a cluster, the file that it has restored itself.
+    /// The restore that its cluster began with. Before it has a cluster, its own restore.
     #[serde(skip)]
-    pub backup: Option<BackupId>,
+    pub restore: Option<RestoreId>,
 }
 
 /// The place of a node in its life as a member. The leader plans the moves of the ring accordingly.
@@ -88,19 +92,13 @@ impl NodeMetadata {
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
-        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.backup)).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.restore)).unwrap_or_default());
         bytes.into()
     }
 
-    /// The file that the node has restored, while it waits for the bootstrap.
-    pub fn waiting_backup(&self) -> Option<BackupId> {
-        self.backup.filter(|_| self.cluster_id.is_none())
-    }
-
-    /// Whether the node would join a cluster that was restored from this file (`None`: from no file). A restored node
-    /// joins only a cluster with the same data.
-    pub fn would_join(&self, restored_from: Option<BackupId>) -> bool {
-        self.waiting_backup().is_none_or(|own| Some(own) == restored_from)
+    /// The node's own restore, while it waits for the bootstrap.
+    pub fn pending_restore(&self) -> Option<RestoreId> {
+        if self.cluster_id.is_none() { self.restore } else { None }
     }
 
     /// Whether the node and `own` belong to different clusters.
@@ -149,8 +147,8 @@ impl NodeMetadata {
         let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
         let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
         let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let (holds_version, backup) = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { founder_vote, zone, version, phase, has_users, holds_version, backup, ..self })
+        let (holds_version, restore) = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self { founder_vote, zone, version, phase, has_users, holds_version, restore, ..self })
     }
 }
 
@@ -210,6 +208,26 @@ impl MemberList {
             && self.members.iter().zip(&other.members).all(|((a, x), (b, y))| a == b && still(x) == still(y))
     }
 
+    /// Whether a node may join a cluster. A restored node gives up its data when it joins, so it joins only a cluster that
+    /// began with the same data shortly before, and only if it was not a member of that cluster already.
+    pub fn may_join(&self, id: Uuid, cluster: Uuid) -> bool {
+        let Some(node) = self.members.get(&id) else { return false };
+        let Some(own) = node.metadata.pending_restore() else { return true };
+        let was_member = self.members_of(cluster).any(|member| member.peer == node.peer);
+        let is_same_restore =
+            |first: RestoreId| own.has_same_data(first) && own.time <= first.time.saturating_add(RESTORE_WINDOW_SECS);
+        !was_member && self.restore_of(cluster).is_some_and(is_same_restore)
+    }
+
+    /// The restore that a cluster began with, if a member has announced one.
+    pub fn restore_of(&self, cluster: Uuid) -> Option<RestoreId> {
+        self.members_of(cluster).find_map(|member| member.metadata.restore)
+    }
+
+    fn members_of(&self, cluster: Uuid) -> impl Iterator<Item = &MemberEntry> {
+        self.members.values().filter(move |member| member.metadata.cluster_id == Some(cluster))
+    }
+
     /// Whether any member requires users.
     pub fn has_users(&self) -> bool {
         self.members.values().any(|entry| entry.metadata.has_users)
@@ -241,7 +259,7 @@ mod tests {
     #[test]
     fn a_card_survives_its_encoding_and_fields_of_the_future() {
         let metadata = NodeMetadata {
-            backup: None,
+            restore: None,
             holds_version: false,
             name: "n1".into(),
             http: "10.0.0.1:8050".into(),
@@ -289,7 +307,7 @@ mod tests {
     #[test]
     fn the_longest_card_fits_into_the_metadata() {
         let metadata = NodeMetadata {
-            backup: None,
+            restore: None,
             holds_version: false,
             name: "n".repeat(64),
             http: "h".repeat(300),

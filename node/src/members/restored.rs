@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::identity::Identity;
-use crate::model::backup::BackupId;
+use crate::model::backup::RestoreId;
 use crate::storage::{self, Storage, StorageOptions, json_file};
 
 /// The file that describes the restored data.
@@ -30,12 +30,10 @@ const ENTRIES: [&str; 4] = ["log", "state", "ring", "format"];
 /// Describes the restored data in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The file that the data comes from.
-    pub backup: BackupId,
+    /// The restore that has written the data.
+    pub id: RestoreId,
     /// The cluster that made the backup, followed by the clusters that it had replaced.
     pub predecessors: Vec<Uuid>,
-    /// Whether the data includes the ring.
-    pub has_ring: bool,
     /// The cluster that this node bootstraps with the data, once that is decided.
     pub cluster_id: Option<Uuid>,
 }
@@ -70,9 +68,7 @@ impl Restored {
             (None, None) => return Ok(Some(this)),
             (Some(id), None) => {
                 move_into_place(dir)?;
-                Identity::open(dir, true)
-                    .and_then(|mut it| it.set_restored(this.backup, this.has_ring))
-                    .map_err(io::Error::other)?;
+                Identity::open(dir, true).and_then(|mut it| it.set_restored(this.id)).map_err(io::Error::other)?;
                 drop(lock);
                 Storage::open(dir, options).and_then(|storage| storage.set_cluster_id(id)).map_err(io::Error::other)?;
             }

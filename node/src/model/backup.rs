@@ -28,6 +28,20 @@ pub enum Item {
     Key(Bytes, Option<Versioned>),
 }
 
-/// Identifies the content of a backup or an etcd snapshot: the first eight bytes of its checksum.
+/// One run of `muster restore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupId(pub u64);
+pub struct RestoreId {
+    /// The first eight bytes of the checksum of the backup or etcd snapshot.
+    pub checksum: u64,
+    /// Whether the restored data includes the ring.
+    pub has_ring: bool,
+    /// When the restore began, in seconds since 1970.
+    pub time: u64,
+}
+
+impl RestoreId {
+    /// Whether both restores have produced the same data.
+    pub fn has_same_data(self, other: Self) -> bool {
+        (self.checksum, self.has_ring) == (other.checksum, other.has_ring)
+    }
+}

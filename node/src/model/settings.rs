@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_api::quantity::{Size, Span};
 use uuid::Uuid;
 
-use super::backup::BackupId;
+use super::backup::RestoreId;
 
 /// The wanted number of voters.
 pub const VOTERS: &str = "voters";
@@ -22,7 +22,7 @@ pub const HISTORY_SIZE: &str = "history_size";
 pub const RETENTION_PAUSED: &str = "retention_paused";
 /// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
 pub const CREATED: &str = "created";
-/// The [`BackupId`] of the file that the cluster was restored from.
+/// The [`RestoreId`] of the restore that the cluster began with, in JSON.
 pub const RESTORED_FROM: &str = "restored_from";
 /// Precedes the id of a node that was removed.
 const REMOVED: &str = "removed/";
@@ -91,9 +91,9 @@ pub fn created(configuration: &BTreeMap<String, String>) -> Option<Duration> {
     configuration.get(CREATED)?.parse().ok().map(Duration::from_secs)
 }
 
-/// The file that the cluster was restored from, if any.
-pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<BackupId> {
-    configuration.get(RESTORED_FROM)?.parse().ok().map(BackupId)
+/// The restore that the cluster began with, if any.
+pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<RestoreId> {
+    serde_json::from_str(configuration.get(RESTORED_FROM)?).ok()
 }
 
 /// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.

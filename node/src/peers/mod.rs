@@ -93,14 +93,17 @@ impl Peers {
     }
 
     /// Asks the node at an address for its id, and for its cluster if it has one. Gossip need not know that node.
-    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, Option<Uuid>)> {
+    /// The cluster is an error if the node accepts the connection, but does not respond in time.
+    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, Result<Option<Uuid>, ()>)> {
         let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
         let hello = Hello { cluster_id: None };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await;
-        match welcome {
-            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => Some((stream.peer(), Some(cluster))),
-            _ => Some((stream.peer(), None)),
-        }
+        let cluster = match welcome {
+            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => Ok(Some(cluster)),
+            Ok(_) => Ok(None),
+            Err(_) => Err(()),
+        };
+        Some((stream.peer(), cluster))
     }
 
     /// Opens a connection of this kind, and returns it once the peer has welcomed this node.

@@ -10,7 +10,7 @@ use super::leader_lease::handle_vote;
 use super::tally::Round;
 use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, Answer, CALL_STREAM, Call, Refusal, SNAPSHOT_STREAM};
 use super::{Replication, replication_stream, snapshot_stream};
-use crate::model::{Author, settings};
+use crate::model::Author;
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::{PeerStream, rpc};
 
@@ -22,7 +22,7 @@ impl Replication {
         };
         if hello.cluster_id != Some(own) {
             let replaced = hello.cluster_id.and_then(|theirs| {
-                let began = settings::replaced_at(&self.view.configuration.borrow(), theirs)?;
+                let began = self.view.replaced_at(theirs)?;
                 Some(Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(began) })
             });
             return replaced.unwrap_or(Welcome::OtherCluster(own));

@@ -147,9 +147,21 @@ impl ClusterView {
         self.is_removed(id) && !self.ring.borrow().may_have_data(id)
     }
 
-    /// The clusters that this one replaced in a recovery, as far as this node has applied.
+    /// The clusters that this one has replaced in a recovery or a restore, as far as this node has applied.
     pub fn replaced(&self) -> Vec<Uuid> {
         settings::all_replaced(&self.configuration.borrow())
+    }
+
+    /// When this cluster replaced another one, in seconds since 1970; `None` if it did not.
+    pub(crate) fn replaced_at(&self, other: Uuid) -> Option<u64> {
+        let configuration = self.configuration.borrow().clone();
+        if let Some(time) = settings::replaced_at(&configuration, other) {
+            return Some(time);
+        }
+        // A backup cannot name the clusters of earlier attempts to restore. Of two restored clusters, the later one wins.
+        let own = settings::restored_from(&configuration)?;
+        let theirs = self.member_list().restore_of(other)?;
+        ((theirs.time, other) < (own.time, self.cluster_id()?)).then_some(own.time)
     }
 
     /// The leader, as far as this node can vouch for it. A leader that lost its majority does not name itself. A
@@ -457,7 +469,8 @@ impl ClusterView {
     /// The version to which the leader raises the cluster by itself, once all nodes know it.
     pub(crate) fn target_version(&self) -> ClusterVersion {
         let member_list = self.member_list();
-        let holds = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.metadata.holds_version);
+        // Gossip lists even this node only a moment after its start.
+        let holds = |id: &Uuid| member_list.members.get(id).is_none_or(|entry| entry.metadata.holds_version);
         let is_held = self.current_and_joining_nodes().iter().any(holds);
         if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
     }

@@ -53,6 +53,8 @@ pub(crate) struct BackupHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupOptions {
     pub(crate) with_ring: bool,
+    /// Save the ring although some slots lack a quorum. A stale backup does so in any case.
+    pub(crate) allow_partial_ring: bool,
     /// Without a quorum, save what can be reached and mark the backup as stale, instead of failing.
     pub(crate) allow_stale: bool,
 }
@@ -71,7 +73,7 @@ impl Admin {
     /// Begins a backup, and returns its revision and its bytes. It includes every earlier write unless it is marked as stale.
     pub(crate) async fn backup(
         &self,
-        BackupOptions { with_ring, allow_stale }: BackupOptions,
+        BackupOptions { with_ring, allow_partial_ring, allow_stale }: BackupOptions,
         timeout: Duration,
     ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
         let Ok(permit) = self.backups.clone().try_acquire_owned() else {
@@ -84,7 +86,11 @@ impl Admin {
             Err(_) if allow_stale => self.keyspace.has_data().map(|()| true)?,
             Err(error) => return Err(error),
         };
-        let ring = if with_ring { Some(self.ring.scan(allow_stale).await.map_err(ring_error)?) } else { None };
+        if stale {
+            log::warn!("making a backup without a quorum, so it may lack recent writes");
+        }
+        let ring =
+            if with_ring { Some(self.ring.scan(stale || allow_partial_ring).await.map_err(ring_error)?) } else { None };
         let state = self.storage.state().clone();
         let reader = world::spawn_blocking(move || state.reader()).await;
         let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;

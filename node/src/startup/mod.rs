@@ -84,11 +84,13 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
             flags = Flags { registry_address: Vec::new(), join: Vec::new(), ..flags };
         }
     }
+    // The secret may come from a pipe, which can be read only once.
+    let tls = flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?;
     loop {
         muster_listener::can_open(1)?;
         let threads = engine_threads();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-        let end = runtime.block_on(serve(&flags));
+        let end = runtime.block_on(serve(&flags, tls.clone()));
         runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP } else { RESTART });
         match end? {
             End::Stopped => return Ok(()),
@@ -146,7 +148,7 @@ fn quarantine(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), Sta
     how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
 }
 
-async fn serve(flags: &Flags) -> Result<End, StartError> {
+async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
     // This comes first, because a program that reads `ready` may send a signal at once.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(refused(address, "--metrics-http"));
@@ -155,14 +157,17 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
         names: flags.names(),
         allowed_hosts: flags.allowed_hosts.clone(),
-        tls: flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?,
+        tls,
         ..Site::default()
     };
     let secret = site.tls.as_ref().and_then(Tls::secret).cloned();
     let keys = keys(flags, secret.as_ref())?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
-    let is_secured = secret.is_some() || flags.keys_file.is_some();
+    let is_secured = !keys.is_open();
+    if !is_secured && flags.tls.tls_client_ca.is_none() && has_users_of_a_secret(&data) {
+        muster_listener::mark_secured(&flags.data_dir)?;
+    }
     muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?;
     let (http, peer) = bind(flags, &data.identity).await?;
     if data.identity.has_left() {
@@ -257,6 +262,12 @@ async fn serve(flags: &Flags) -> Result<End, StartError> {
         _ = asked_to_stop(&mut stop) => warn!("stopped without waiting for requests in flight"),
     }
     if was_asked { end.map(|_| End::Stopped) } else { end }
+}
+
+/// Recognizes data that release 3.8 has used with `--secret`, which left no mark: nobody could log in as root without it.
+fn has_users_of_a_secret(data: &Data) -> bool {
+    let users = data.storage.state().users().borrow().clone();
+    users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
 }
 
 /// The keys of `--secret` or `--keys-file`.

@@ -241,7 +241,8 @@ impl Parts {
     #[cfg(simulated)]
     pub async fn simulate_backup(&self) -> Result<Vec<u8>, crate::model::ReadError> {
         use futures_util::TryStreamExt;
-        let options = crate::service::backup::BackupOptions { with_ring: false, allow_stale: false };
+        let options =
+            crate::service::backup::BackupOptions { with_ring: false, allow_partial_ring: false, allow_stale: false };
         let (_, pieces) = self.admin.backup(options, std::time::Duration::from_secs(5)).await?;
         pieces.map_ok(Vec::from).try_concat().await
     }

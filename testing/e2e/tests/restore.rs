@@ -169,7 +169,7 @@ async fn a_restored_copy_leaves_the_running_cluster_alone() {
     restore(&cluster.nodes[isolated], &file, &["--isolated"]).await;
     cluster.nodes[copy].start().await;
     cluster.nodes[isolated].start().await;
-    refuses(&cluster, copy, "which is still running").await;
+    refuses(&cluster, copy, "still running at").await;
     assert_eq!(muster(&["-e", &cluster.endpoint(isolated), "get", "k", "--linearizable"]).await.exits(0).line(), "old");
 
     // The copy does not take over while the real node is down.
@@ -292,4 +292,38 @@ async fn nodes_that_have_left_do_not_bootstrap_at_an_empty_registry() {
     }
     cluster.http.put(cluster.nodes[0].url("/kv/k?timeout=8s"), "").within(SOON).expect(503).await;
     start_one_cluster(&mut cluster, "kept").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_second_restore_of_the_same_file_replaces_the_first() {
+    let source = Cluster::start(1).await;
+    let file = back_up(&source, "saved").await;
+    let mut cluster = without_registry();
+    restore(&cluster.nodes[0], &file, &[]).await;
+    start_one_cluster(&mut cluster, "saved").await;
+    cluster.client().put("k", "mistake").await.unwrap();
+
+    // A node that is restored again neither joins the running cluster, nor gives up its copy.
+    let first_attempt = [cluster.directory("old1"), cluster.directory("old2")];
+    cluster.nodes[0].kill();
+    cluster.nodes[0].wipe();
+    restore(&cluster.nodes[0], &file, &[]).await;
+    cluster.nodes[0].start().await;
+    refuses(&cluster, 0, "still running at").await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for (node, kept) in cluster.nodes[1..].iter().zip(&first_attempt) {
+        fs::rename(node.dir(), kept).unwrap();
+    }
+    start_one_cluster(&mut cluster, "saved").await;
+
+    // A majority of the first attempt returns.
+    let join = cluster.nodes[0].peer().to_string();
+    for kept in first_attempt {
+        let node = add_node(&mut cluster, own_loopback(), &join);
+        fs::rename(kept, cluster.nodes[node].dir()).unwrap();
+        cluster.nodes[node].start().await;
+        refuses(&cluster, node, "has replaced this node's cluster").await;
+    }
+    cluster.http.put(cluster.nodes[4].url("/kv/k?timeout=3s"), "").expect(503).await;
 }

@@ -242,8 +242,9 @@ async fn the_dashboard_opens_without_a_certificate_but_not_for_other_sites() {
     let printed = async || proxy.run_log().split_whitespace().find(|word| word.contains("?token=")).map(str::to_owned);
     let url = eventually("the address is printed", SOON, printed).await;
     let (origin, _) = url.split_once("/?").unwrap();
-    site.cluster.http.get(format!("{origin}/kv/greeting")).expect(403).await;
-    site.cluster.http.get(&url).header("Host", "evil.example").expect(403).await;
+    let direct = format!("http://127.0.0.1:{}", origin.rsplit_once(':').unwrap().1);
+    site.cluster.http.get(format!("{direct}/kv/greeting")).expect(403).await;
+    site.cluster.http.get(url.replace(origin, &direct)).header("Host", "evil.example").expect(403).await;
 
     let mut browser = Browser::start();
     browser.open(&url);
@@ -256,7 +257,7 @@ async fn the_dashboard_opens_without_a_certificate_but_not_for_other_sites() {
 
     // The browser sends its cookie along with a request from another port of the same host.
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let other_url = format!("http://{}", other.local_addr().unwrap());
+    let other_url = format!("{}:{}", origin.rsplit_once(':').unwrap().0, other.local_addr().unwrap().port());
     std::thread::spawn(move || {
         for mut stream in other.incoming().flatten() {
             let _: Result<_, _> = stream.read(&mut [0; 4096]);

@@ -386,3 +386,23 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn an_upgrade_that_forgets_the_secret_is_refused() {
+    let mut cluster = Plan::new(0).without_registry().lay();
+    let secret = cluster.directory("secret").display().to_string();
+    muster(&["secret", "new", &secret]).await.exits(0);
+    cluster.add(&["--secret", &secret]);
+    cluster.run_as(old);
+    let node = &mut cluster.nodes[0];
+    node.start().await;
+    muster(&["-e", &node.http().to_string(), "--secret", &secret, "put", "k", "v"]).await.exits(0);
+    assert!(node.stop().await.success());
+    let args = node.process.args_mut();
+    args.truncate(args.len() - 2);
+    node.process.run_as(binaries::program("muster-node"));
+    node.spawn();
+    assert_eq!(node.process.wait(SOON).await.code(), Some(1));
+    assert!(node.process.has_logged("belongs to a secured cluster"));
+}

@@ -62,7 +62,11 @@ pub(super) fn clean_up(
     to_delete.extend(outdated(summary, backups, keep));
     let mut deleted = Vec::new();
     for path in to_delete {
-        fs::remove_file(&path)?;
+        match fs::remove_file(&path) {
+            // Another run was faster.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            removed => removed?,
+        }
         output::remark(&format!("deleted {}", path.display()));
         deleted.push(path.to_string_lossy().into_owned());
     }
@@ -72,8 +76,10 @@ pub(super) fn clean_up(
 /// Selects the backups to delete among the `others`.
 fn outdated(newest: &Summary, mut others: Vec<(Summary, PathBuf)>, keep: NonZeroUsize) -> Vec<PathBuf> {
     others.retain(|(summary, _)| summary.cluster == newest.cluster);
-    // A backup with a later time was made before the clock was set back. It counts as the oldest, or it would displace all
-    // new backups until the clock reaches its time.
+    // A run that began after this one may have finished first.
+    others.retain(|(summary, _)| summary.revision <= newest.revision);
+    // Any other backup with a later time was made before the clock was set back. It counts as the oldest, or it would
+    // displace all new backups until the clock reaches its time.
     others.sort_by_key(|(summary, _)| (summary.made <= newest.made, summary.made, summary.revision));
     let mut kept = vec![newest.clone()];
     let mut outdated = Vec::new();
@@ -87,10 +93,16 @@ fn outdated(newest: &Summary, mut others: Vec<(Summary, PathBuf)>, keep: NonZero
     outdated
 }
 
-/// A stale backup replaces only a stale one that has no more data than itself.
+/// Whether `newer` is at least as complete as `older`.
 fn can_replace(newer: &Summary, older: &Summary) -> bool {
-    let has_same_data = older.stale && newer.revision >= older.revision && newer.missing_slots <= older.missing_slots;
-    (!newer.stale || has_same_data) && (newer.ring_keys.is_some() || older.ring_keys.is_none())
+    if newer.ring_keys.is_none() && older.ring_keys.is_some() {
+        return false;
+    }
+    match (newer.stale, older.stale) {
+        (false, _) => true,
+        (true, false) => false,
+        (true, true) => newer.revision >= older.revision && newer.missing_slots <= older.missing_slots,
+    }
 }
 
 /// Whether this or an earlier release has chosen the name. A file that a person has renamed stays.
@@ -145,7 +157,8 @@ mod tests {
         let partial = |made| Summary { ring_keys: None, ..full(made) };
         let stale = |made| Summary { stale: true, ..full(made) };
         assert_eq!(displaced(full(4), &[full(1), full(3), full(2)]), [2, 1]);
-        assert_eq!(displaced(full(4), &[full(9), full(3)]), [9], "the clock was set back");
+        assert_eq!(displaced(full(4), &[Summary { revision: 2, ..full(9) }, full(3)]), [9], "the clock was set back");
+        assert_eq!(displaced(full(4), &[full(9), full(3)]), [0; 0], "a later run has finished first");
         for lesser in [other_cluster, partial, stale] {
             assert_eq!(displaced(lesser(5), &[full(1), full(2), lesser(3), lesser(4)]), [3]);
         }

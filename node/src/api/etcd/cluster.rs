@@ -169,7 +169,7 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
 
 /// `Snapshot`: a backup, which `muster restore` reads. As in etcd, it needs no quorum, but it is marked as stale without one.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let options = BackupOptions { with_ring: true, allow_stale: true };
+    let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
     let backup = call.caller.audit("make a backup", call.app.admin.backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // A person reads this text. It may name the limit of backups, which etcd lacks.

@@ -248,7 +248,9 @@ pub(super) async fn finalize_upgrade(
 pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let caller = caller(request);
     let mut query = Query::parse(request.query_string())?;
-    let options = BackupOptions { with_ring: !query.flag("without_ring")?, allow_stale: query.flag("stale")? };
+    let allow_stale = query.flag("stale")?;
+    let options =
+        BackupOptions { with_ring: !query.flag("without_ring")?, allow_partial_ring: allow_stale, allow_stale };
     let timeout = query.timeout()?;
     query.finish()?;
     let begun = app.admin.backup(options, timeout);

@@ -80,6 +80,11 @@ pub(super) fn weigh(registries: &[Said], predecessors: &[Uuid]) -> Standing {
         Word::Said(answer) if answer.found => Standing::Offered,
         Word::Said(answer) => Standing::Waiting(match &answer.waits_for {
             Some(reason) => format!("registry {decides} says: {reason}"),
+            // A later registry would have made an offer, or named a reason.
+            None if known(answer, &[]).next().is_some() => format!(
+                "registry {decides} still records the cluster that this node replaces; if the registry runs release 3.8, \
+                 upgrade it or run `muster registry -r {decides} --forget`"
+            ),
             None => format!("registry {decides} has not chosen a node to found it yet"),
         }),
         Word::Untried => Standing::Unheard,

@@ -176,7 +176,8 @@ impl Controller {
             // If two nodes run under one identity, neither is added as long as both run. A member is not removed for
             // that, and nothing that gossip says costs a voter its vote.
             let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.is_outdated())
-                && metadata.would_join(settings::restored_from(&cluster.configuration.borrow()));
+                && (metadata.pending_restore().is_none()
+                    || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join(id, own)));
             let may_learn = !metadata.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 life,

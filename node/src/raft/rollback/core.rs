@@ -251,7 +251,7 @@ impl Core {
     /// A node gives way if it started after the recovery, or if its disk is not confirmed yet. A cluster that ran all
     /// the time was not lost: its disk was recovered by mistake.
     fn replaced(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
-        let what = format!("cluster {by} took the place of this node's cluster {own} in a recovery from one disk");
+        let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
         if self.confirmed.is_none() || now.duration_since(self.started) < ago {
             self.disqualify(Disqualification::Replaced(what));
         } else if !self.contested {

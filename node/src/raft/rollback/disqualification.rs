@@ -30,7 +30,7 @@ impl fmt::Display for Disqualification {
                 f,
                 "{why}. This disk does not belong to the new cluster, so this node does not vote. Start this machine \
                  with an empty data dir, and keep this one until you are sure that you need nothing in it. If that \
-                 recovery was a mistake, stop the nodes of the new cluster, then restart those of this one"
+                 was a mistake, stop the nodes of the new cluster, then restart those of this one"
             ),
         }
     }

@@ -58,7 +58,12 @@ impl Joining {
             let conflict = tokio::select! {
                 biased;
                 conflict = self.wait_for_conflict() => conflict,
-                cluster = self.to_found() => return cluster,
+                cluster = self.to_found() => {
+                    let Some(id) = cluster? else { return Ok(None) };
+                    // A claim from before a crash gets here without any check.
+                    let Some(conflict) = self.find_conflict().await else { return Ok(Some(id)) };
+                    conflict
+                }
             };
             warn!("{conflict}");
             self.waits_for.send_replace(Some(conflict.to_string()));
@@ -176,7 +181,7 @@ impl Joining {
                 restored: member_list
                     .members
                     .iter()
-                    .filter(|(_, it)| it.metadata.backup.is_some())
+                    .filter(|(_, it)| it.metadata.restore.is_some())
                     .map(|(id, _)| *id)
                     .collect(),
                 needs_all: flags.bootstrap_expect.is_none(),
@@ -217,9 +222,11 @@ impl Joining {
         }
     }
 
-    /// Reports an obstacle, if there is one.
+    /// Returns whether there is no obstacle, and otherwise reports it.
     fn is_unobstructed(&self, obstacle: Option<String>) -> bool {
-        obstacle.map(|why| self.wait_for(why)).is_none()
+        let Some(why) = obstacle else { return true };
+        self.wait_for(why);
+        false
     }
 
     /// Reports in the log and in `/readyz` why this node is waiting.

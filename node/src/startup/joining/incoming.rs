@@ -9,7 +9,6 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use crate::members::member_list::MemberList;
-use crate::model::backup::BackupId;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
@@ -26,8 +25,8 @@ pub(super) struct PeerServices {
     pub(super) ring: Arc<Ring>,
     pub(super) inspector: Arc<Inspector>,
     pub(super) members: watch::Receiver<Arc<MemberList>>,
-    /// The file that this node has restored, if it started without a cluster.
-    pub(super) backup: Option<BackupId>,
+    /// Whether this node has started with restored data that waits for a bootstrap.
+    pub(super) is_restored: bool,
 }
 
 /// Serves each connection on a task of its own, until gossip has ended.
@@ -46,7 +45,7 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
 }
 
 async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
-    let PeerServices { storage, replication, ring, inspector, mut members, backup } = services;
+    let PeerServices { storage, replication, ring, inspector, mut members, is_restored } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
     let why_refused =
         |member_list: &MemberList| replication.view.why_too_old(from, &member_list.members.get(&from)?.metadata);
@@ -55,11 +54,9 @@ async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStr
         return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
     }
     // The leader of a cluster admits a new node by connecting to it.
-    let has_other_data =
-        backup.is_some() && members.borrow().members.get(&from).and_then(|it| it.metadata.backup) != backup;
     let joined = match (storage.cluster_id(), hello.cluster_id) {
-        (None, Some(_)) if has_other_data => {
-            let why = "it was restored from a backup, and joins only a cluster that was restored from the same file";
+        (None, Some(theirs)) if is_restored && !members.borrow().may_join(replication.view.me(), theirs) => {
+            let why = "it was restored from a backup, and joins only the cluster of the same restore";
             return greeting::answer(&mut stream, &Welcome::NotReady(why.to_owned())).await;
         }
         (None, Some(theirs)) => storage.set_cluster_id(theirs),

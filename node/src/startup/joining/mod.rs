@@ -52,7 +52,7 @@ impl Joining {
             ring: self.ring.clone(),
             inspector,
             members: self.gossip.members.clone(),
-            backup: self.context.restored.as_ref().map(|restored| restored.backup),
+            is_restored: self.context.restored.is_some(),
         };
         tokio::spawn(incoming::accept(services, incoming));
     }
@@ -72,7 +72,7 @@ impl Joining {
                 self.inform_guard(),
                 self.tell_replaced_clusters(),
                 self.tell_cluster_id(),
-                self.tell_backup(),
+                self.announce_restore(),
                 self.gossip.publish(),
                 self.gossip.follow_address(&self.context),
             )
@@ -86,12 +86,12 @@ impl Joining {
         }
     }
 
-    /// Tells the others which file the cluster was restored from, so that nodes with the same file join it.
-    async fn tell_backup(&self) {
+    /// Announces the restore that the cluster began with, so that nodes with the same data join it.
+    async fn announce_restore(&self) {
         let mut configuration = self.replication.view.configuration();
         let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());
-        let Ok(backup) = restored.await.map(|now| settings::restored_from(&now)) else { return };
-        self.gossip.own.send_modify(|own| own.backup = backup);
+        let Ok(restore) = restored.await.map(|now| settings::restored_from(&now)) else { return };
+        self.gossip.own.send_modify(|own| own.restore = restore);
     }
 
     /// Tells the others and the registries once this node belongs to a cluster.

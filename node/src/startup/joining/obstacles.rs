@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | any | a member of a cluster | that cluster admits it |
 //! | empty | a restored node | that node has bootstrapped the cluster |
-//! | restored | its predecessor | it is restarted, because that cluster may be down only for a moment |
+//! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
 //! | restored | a cluster or a node with other data | that one is gone |
 //!
 //! Gossip may not have met every seed yet, so the node asks each of them directly.
@@ -31,15 +31,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Contact {
     address: SocketAddr,
     pub(super) id: Uuid,
-    cluster_id: Option<Uuid>,
+    /// An error if the node has not said in time whether it has a cluster.
+    cluster_id: Result<Option<Uuid>, ()>,
 }
 
 /// Why a restored node must not use its data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Conflict {
     #[error(
-        "this node was restored from a backup of cluster {cluster}, which is still running at {address}. To replace \
-         that cluster, stop all its nodes and then restart this node. To inspect the backup, restore it with --isolated"
+        "this node was restored from a backup, but has found cluster {cluster} still running at {address}. To replace \
+         that cluster, stop all its nodes and then restart this node. To join it instead, start this node with an empty \
+         data directory. To inspect the backup, restore it with --isolated"
     )]
     Predecessor { cluster: Uuid, address: SocketAddr },
     #[error(
@@ -59,13 +61,21 @@ impl Joining {
     pub(super) async fn find_obstacle(&self) -> Option<String> {
         let contacts = self.contact_seeds().await;
         let member_list = self.gossip.members.borrow().clone();
-        if let Some(conflict) = self.context.restored.as_ref().and_then(|own| conflict(own, &member_list, &contacts)) {
+        if let Some(conflict) = self
+            .context
+            .restored
+            .as_ref()
+            .and_then(|own| conflict(self.gossip.cluster.id(), own, &member_list, &contacts))
+        {
             return Some(conflict.to_string());
         }
         for Contact { address, id, cluster_id } in contacts {
             if !member_list.members.contains_key(&id) {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
+            let Ok(cluster_id) = cluster_id else {
+                return Some(format!("waiting for a response from the node at {address}"));
+            };
             if let Some(cluster) = cluster_id {
                 return Some(format!(
                     "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
@@ -85,9 +95,9 @@ impl Joining {
         }
         let member_list = self.gossip.members.borrow();
         let mut live = member_list.members.values().filter(|member| member.state.is_live());
-        let restored = live.find(|member| member.metadata.waiting_backup().is_some())?;
+        let restored = live.find(|member| member.metadata.pending_restore().is_some())?;
         Some(format!(
-            "waiting for {}, which was restored from a backup, to bootstrap the cluster",
+            "waiting for {}, which was restored from a backup, to bootstrap the cluster. If this node has no --join, restore the backup here too",
             restored.metadata.name
         ))
     }
@@ -115,9 +125,10 @@ impl Joining {
         }
     }
 
-    async fn find_conflict(&self) -> Option<Conflict> {
+    pub(super) async fn find_conflict(&self) -> Option<Conflict> {
+        let own = self.context.restored.as_ref()?;
         let contacts = self.contact_seeds().await;
-        conflict(self.context.restored.as_ref()?, &self.gossip.members.borrow(), &contacts)
+        conflict(self.gossip.cluster.id(), own, &self.gossip.members.borrow(), &contacts)
     }
 
     /// Contacts every seed, and every member of a cluster that gossip considers alive.
@@ -142,21 +153,25 @@ impl Joining {
     }
 }
 
-fn conflict(own: &Restored, member_list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
+fn conflict(me: Uuid, own: &Restored, list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
+    let own_entry = list.members.get(&me);
     // This conflict is permanent, so it needs a direct response. Gossip takes a dead node for alive for some seconds.
     for contact in contacts {
-        if let Some(cluster) = contact.cluster_id.filter(|cluster| own.predecessors.contains(cluster)) {
+        let Ok(Some(cluster)) = contact.cluster_id else { continue };
+        let has_same_data = list.restore_of(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
+        let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join(me, cluster);
+        if own.predecessors.contains(&cluster) || is_of_earlier_restore {
             return Some(Conflict::Predecessor { cluster, address: contact.address });
         }
     }
-    let live = member_list.members.values().filter(|member| member.state.is_live());
-    let (members, waiting): (Vec<_>, Vec<_>) =
-        live.map(|member| &member.metadata).partition(|metadata| metadata.cluster_id.is_some());
-    // A member names the backup only once it has the data, so one member with the right backup suffices.
-    if let Some(member) = members.first() {
-        let has_same_data = members.iter().any(|metadata| metadata.backup == Some(own.backup));
-        return if has_same_data { None } else { Some(Conflict::OtherCluster(member.name.clone())) };
+
+    // Another entry with this node's address belongs to the node that it has replaced.
+    let own_address = own_entry?.peer;
+    let others = list.members.values().filter(|member| member.state.is_live() && member.peer != own_address);
+    let others: Vec<_> = others.map(|member| &member.metadata).collect();
+    if let Some((member, cluster)) = others.iter().find_map(|member| Some((member, member.cluster_id?))) {
+        return if list.may_join(me, cluster) { None } else { Some(Conflict::OtherCluster(member.name.clone())) };
     }
-    let other = waiting.iter().find(|metadata| !metadata.would_join(Some(own.backup)))?;
+    let other = others.iter().find(|member| member.restore.is_some_and(|theirs| !theirs.has_same_data(own.id)))?;
     Some(Conflict::OtherBackup(other.name.clone()))
 }

@@ -27,7 +27,7 @@ use self::bolt::Bolt;
 use crate::flags::{Flags, Restore};
 use crate::members::identity::Identity;
 use crate::members::restored::{self, MARKER, Restored};
-use crate::model::backup::{BackupId, Item};
+use crate::model::backup::{Item, RestoreId};
 use crate::model::{settings, users};
 use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
@@ -200,13 +200,12 @@ fn load(
         }
     }
     let Content { description, checksum, is_secured } = source.finish(head, how.without_ring)?;
-    // A node that has left out the ring must not stand in for a node that has it.
-    let backup = BackupId(checksum ^ u64::from(has_ring));
+    let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
     // Make this node the only voter of a cluster that replaces the backup's.
     let loaded = storage.state().applied().unwrap_or(LOADED);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
-    let mut notes = vec![(settings::RESTORED_FROM.to_owned(), backup.0.to_string())];
+    let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
     if let Some(predecessor) = head.cluster.filter(|_| !how.isolated) {
         notes.push((settings::replaced(predecessor), format!("{} {} {}", now.as_secs(), head.revision, at.index)));
     }
@@ -218,10 +217,11 @@ fn load(
     predecessors.extend(settings::all_replaced(&storage.state().configuration().borrow()));
     if how.isolated {
         identity.set_isolated()?;
-    } else if is_secured {
+    }
+    if is_secured {
         muster_listener::mark_secured(dir)?;
     }
-    Restored { backup, predecessors, has_ring, cluster_id: how.isolated.then(world::uuid) }.write(dir)?;
+    Restored { id, predecessors, cluster_id: how.isolated.then(world::uuid) }.write(dir)?;
     Ok(description)
 }
 
