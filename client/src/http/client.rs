@@ -185,7 +185,9 @@ impl Client {
             }
             let Some(pause) = pause else { return Err(attempts.conclude(next)) };
             let latest = attempts.latest.filter(|_| !attempts.unknown).unwrap_or(deadline);
-            if hopeless || Instant::now() + pause >= latest {
+            // An attempt with almost no time left would only replace the real reason with a timeout.
+            let least_time = (self.shared.settings.timeout / 10).min(Duration::from_millis(500));
+            if hopeless || Instant::now() + pause + least_time >= latest {
                 return Err(attempts.conclude(next));
             }
             if !pause.is_zero() {
