@@ -16,6 +16,7 @@ use std::sync::mpsc;
 use uuid::Uuid;
 
 use super::types::{Batch, Membership, Node, NodeId, Payload, StoredMembership, Vote};
+use crate::model::users::Users;
 use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};
@@ -116,6 +117,30 @@ pub fn look(storage: &Storage) -> io::Result<DiskContents> {
         waiting,
         replaced,
     })
+}
+
+/// Returns the users as they will be once the whole log is applied.
+///
+/// # Errors
+/// When the log cannot be read.
+pub fn latest_users(storage: &Storage) -> io::Result<Users> {
+    let mut users = Users::clone(&storage.state().users().borrow());
+    let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
+    loop {
+        let records = storage.log().read(next, u64::MAX, PIECE_BYTES).map_err(io::Error::other)?;
+        let Some(last) = records.last() else { return Ok(users) };
+        next = last.position.index + 1;
+        for record in records {
+            let Payload::Normal(batch) = postcard::from_bytes(&record.payload).map_err(invalid)? else { continue };
+            for write in batch.writes.iter() {
+                if let Command::Cluster(ClusterOperation::ChangeUsers(changes)) = &write.command
+                    && let Ok(changed) = users.clone().changed(changes)
+                {
+                    users = changed;
+                }
+            }
+        }
+    }
 }
 
 /// Makes one node the only voter. The entries are on the disk when this returns. After a crash in between, call it

@@ -38,8 +38,9 @@ use crate::members::quarantine;
 use crate::members::restored::Restored;
 use crate::memory;
 use crate::peers::port;
+use crate::raft::offline;
 use crate::startup::parts::{Data, End, Parts};
-use crate::storage::{self, StorageOptions};
+use crate::storage::{self, Storage, StorageOptions};
 
 /// How long a stopping node waits until others have heard its goodbye. Containers get one second to stop.
 const GOODBYE: Duration = Duration::from_millis(400);
@@ -164,11 +165,7 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
     let keys = keys(flags, secret.as_ref())?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
-    let is_secured = !keys.is_open();
-    if !is_secured && flags.tls.tls_client_ca.is_none() && has_users_of_a_secret(&data) {
-        muster_listener::mark_secured(&flags.data_dir)?;
-    }
-    muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?;
+    stay_secured(flags, &keys, &data.storage)?;
     let (http, peer) = bind(flags, &data.identity).await?;
     if data.identity.has_left() {
         drop(peer);
@@ -264,10 +261,21 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
     if was_asked { end.map(|_| End::Stopped) } else { end }
 }
 
-/// Recognizes data that release 3.8 has used with `--secret`, which left no mark: nobody could log in as root without it.
-fn has_users_of_a_secret(data: &Data) -> bool {
-    let users = data.storage.state().users().borrow().clone();
+/// Whether users are required and root has no password. That identifies data which release 3.8 used with `--secret`,
+/// because that release left no mark.
+fn root_needs_secret(storage: &Storage) -> bool {
+    // The start reports a log that cannot be read.
+    let Ok(users) = offline::latest_users(storage) else { return false };
     users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
+}
+
+/// Refuses to serve a secured data directory without keys.
+fn stay_secured(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
+    if keys.is_open() && flags.tls.tls_client_ca.is_none() && !flags.allow_insecure && root_needs_secret(storage) {
+        muster_listener::mark_secured(&flags.data_dir)?;
+    }
+    let is_secured = !keys.is_open();
+    Ok(muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?)
 }
 
 /// The keys of `--secret` or `--keys-file`.
