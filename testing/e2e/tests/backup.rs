@@ -423,6 +423,7 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
         .await
     };
     let full = back_up(&url, &[]).await.exits(0).json();
+    cluster.client().put("later", "").await.unwrap();
     back_up(&url, &["--without-ring"]).await.exits(0);
     fs::write(dir.join(".muster-killed.partial"), "half a backup").unwrap();
     assert!(back_up(&other.endpoint(0), &[]).await.exits(0).err.contains("deleted"));

@@ -400,7 +400,7 @@ async fn two_clusters_that_meet_report_it_without_a_registry() {
         })
         .await;
         let doctor = muster(&["doctor", "--endpoint", &cluster.endpoint(0)]).await.exits(1);
-        assert!(doctor.out.starts_with("critical  two clusters have the same name"), "{}", doctor.out);
+        assert!(doctor.out.starts_with("critical  several clusters have the same name"), "{}", doctor.out);
     }
 }
 

@@ -39,7 +39,7 @@ async fn gives_way(cluster: &Cluster, node: usize, to: Uuid) {
     eventually("a node of the old cluster yields to the new one", SOON, async || {
         let ready = cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok()?;
         let text = ready.text();
-        let told = text.contains("took the place") && text.contains(&to.to_string()) && text.contains("empty data dir");
+        let told = text.contains("has replaced") && text.contains(&to.to_string()) && text.contains("empty data dir");
         (ready.status == 503 && told).then_some(())
     })
     .await;
@@ -124,7 +124,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
 
     // The watch may have yielded writes that are lost, so it must not go on as if nothing had happened.
     let ended = timeout(SOON, watch.next()).await.expect("the watch ends");
-    assert!(matches!(ended, Some(Err(Error::Compacted { .. }))), "{ended:?}");
+    assert!(matches!(ended, Some(Err(Error::ClusterReplaced { .. }))), "{ended:?}");
     let token = lock.token();
     drop(lock);
     let lock = client.lock("job").wait(SOON).await.unwrap();

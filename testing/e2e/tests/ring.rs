@@ -434,7 +434,7 @@ async fn leave_names_the_dead_node_that_would_get_its_data() {
     cluster.nodes[2].kill();
     cluster.usable().await;
     let said = run("muster", &["--endpoint", &cluster.endpoint(0), "leave", "n4"], b"").await.exits(1).err;
-    assert!(said.contains("would go to absent nodes: n3"), "{said}");
+    assert!(said.contains("would go to nodes that are down: n3"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -511,7 +511,7 @@ async fn slots_continue_from_their_last_copy() {
     [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());
     cluster.usable().await;
     let refused = muster(&["remove", "n4"]).await.exits(1);
-    assert!(refused.err.contains("no majority without the disks of n4, n5"), "{}", refused.err);
+    assert!(refused.err.contains("no quorum without the disks of n4") && refused.err.contains("n5"), "{}", refused.err);
     for lost in ["n4", "n5"] {
         succeeds(&["ring", "forget", "--force", lost]).await;
         succeeds(&["remove", lost]).await;

@@ -142,7 +142,7 @@ async fn a_new_node_is_not_ready_while_its_disk_is_full() {
     cluster.nodes[new].start().await;
     let probe = async || cluster.http.get(cluster.nodes[new].url("/readyz")).send().await.ok();
     eventually("it says why it waits", SOON, async || {
-        probe().await.filter(|ready| ready.status == 503 && ready.text().contains("cannot take over"))
+        probe().await.filter(|ready| ready.status == 503 && ready.text().contains("full"))
     })
     .await;
     disk.fill(SMALLEST);

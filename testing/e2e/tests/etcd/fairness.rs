@@ -159,7 +159,11 @@ async fn calls_without_credentials_leave_room_for_users() {
     }
     let mut open = 0;
     for stream in &mut streams {
-        open += usize::from(stream.next_bytes().await.is_ok());
+        let _: Result<_, _> = stream.next_bytes().await;
+    }
+    // The node may have closed a whole connection after it had begun some of its calls.
+    for stream in &mut streams {
+        open += usize::from(tokio::task::unconstrained(stream.next_bytes()).now_or_never().is_none());
     }
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
     let response: AuthenticateResponse = client.call(Method::Authenticate, &login("secret")).await.unwrap();
